@@ -29,19 +29,26 @@ retry() {
   return 1
 }
 
-as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
-
-# A Debian package, unpacked under ./root; it is downloaded without being installed, so it needs no rights of its own.
+# Unpacks Debian packages under ./root. The system's package lists may be missing or stale, and only
+# root can update them, so the second attempt uses private ones.
 unpack_debian() {
-  retry apt-get -q download "$1" || { retry as_root apt-get -q update && retry apt-get -q download "$1"; }
-  dpkg -x "$1"_*.deb root
+  local package
+  local apt=(apt-get -q -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD/cache")
+  if ! apt-get -q download "$@"; then
+    mkdir -p lists/partial cache/archives/partial
+    # An unrelated source may be broken; the download shows whether that matters.
+    retry "${apt[@]}" update || true
+    retry "${apt[@]}" download "$@"
+  fi
+
+  for package in "$@"; do dpkg -x "$package"_*.deb root; done
 }
 
 check_version() {
   local found
   found="$("$1" "$2" 2>/dev/null | sed -n '1s/.*[Vv]ersion: *//p')"
   if [ "$found" != "$3" ]; then
-    echo "peers.sh: $1 reports version '$found' but the tests were proven on $3; use a distribution that carries it" >&2
+    echo "peers.sh: $1 reports version '$found' but the tests were proven on $3; use Debian 12" >&2
     exit 1
   fi
 }
@@ -49,7 +56,7 @@ check_version() {
 if [ ! -x "$peers/etcd-$old/etcdctl" ]; then
   build="$(mktemp -d "$peers/unpack.XXXXXX")"
   trap 'rm -rf "$build"' EXIT
-  (cd "$build" && unpack_debian etcd-server && unpack_debian etcd-client) >&2
+  (cd "$build" && unpack_debian etcd-server etcd-client) >&2
   check_version "$build/root/usr/bin/etcd" --version "$old"
   check_version "$build/root/usr/bin/etcdctl" version "$old"
   mkdir -p "$peers/etcd-$old"

@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Installs the given Debian packages. Needs root or sudo only if one of them is missing.
+set -euo pipefail
+
+missing=()
+for package in "$@"; do
+  status="$(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2> /dev/null || true)"
+  if [ "$status" != installed ]; then missing+=("$package"); fi
+done
+if [ "${#missing[@]}" = 0 ]; then exit 0; fi
+
+apt=(env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=600)
+if [ "$(id -u)" != 0 ]; then apt=(sudo "${apt[@]}"); fi
+"${apt[@]}" update
+"${apt[@]}" install --yes --no-install-recommends "${missing[@]}" > /dev/null
