@@ -109,6 +109,16 @@ pub fn hexadecimal(number: i64) -> String {
     (0..16).rev().map(digit).collect()
 }
 
+/// Derives a positive lease id from its purpose (FNV-1a), as evenly distributed as a random one.
+pub(crate) fn derived_lease(parts: &[&[u8]]) -> i64 {
+    const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
+    let hash = parts.iter().fold(BASIS, |hash, part| {
+        part.iter().chain(&[0xff]).fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
+    });
+    (hash >> 1).max(1).cast_signed()
+}
+
 fn unescape(segment: &[u8]) -> Option<String> {
     let mut name = Vec::with_capacity(segment.len());
     let mut bytes = segment.iter();

@@ -6,6 +6,7 @@
 //! [`Primitives`]. It starts no tasks, sets no timers, reads no clock and opens no connections.
 //! Callers limit how long they wait.
 
+pub mod acquisitions;
 pub mod census;
 pub mod check;
 pub mod election;
@@ -15,9 +16,12 @@ pub mod key;
 pub mod lock;
 pub mod outage;
 pub mod primitives;
+mod reads;
 pub mod refusal;
 pub mod registry;
 pub mod session;
+mod step;
+pub mod tracking;
 
 pub use key::Root;
 pub use outage::{Cause, Outage};

@@ -53,6 +53,8 @@ pub enum Reason {
     QueueFull,
     /// A limit other than a queue's length is exceeded.
     Quota,
+    /// The acquisition has ended and cannot be continued. Start a new one.
+    AcquisitionEnded,
 }
 
 impl Reason {
@@ -74,6 +76,7 @@ impl Reason {
             Reason::Invalid => "INVALID",
             Reason::QueueFull => "QUEUE_FULL",
             Reason::Quota => "QUOTA",
+            Reason::AcquisitionEnded => "ACQUISITION_ENDED",
         }
     }
 }
@@ -92,6 +95,10 @@ impl Refusal {
     pub fn session_gone(session: i64) -> Refusal {
         let text = format!("session {session:x} is over, and with it all that it held; open a new one");
         Refusal::new(Reason::SessionGone, text).with("session", format!("{session:x}"))
+    }
+
+    pub fn acquisition_ended() -> Refusal {
+        Refusal::new(Reason::AcquisitionEnded, "the acquisition has ended; start a new one")
     }
 
     pub fn stale_token(name: &str, token: i64) -> Refusal {

@@ -23,7 +23,7 @@ pub const ENDED_TTL_S: i64 = 600;
 /// Maximum number of sessions per page.
 pub const PAGE_MAX: i64 = 1_000;
 /// First segments of the keys that describe sessions themselves.
-const OWN_KINDS: [&str; 3] = ["session", "opened", "ended"];
+const OWN_KINDS: [&str; 5] = ["session", "opened", "ended", "slot", "notice"];
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// succeeded.
 const TRIES_MAX: usize = 16;
@@ -139,11 +139,22 @@ pub async fn close<P: Primitives>(
 ) -> Result<bool, Error> {
     check::session(session)?;
     let word = Ended { session, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
-    end(primitives, root, unused, &word).await
+    Ok(record_end(primitives, root, unused, &word).await? && revoke(primitives, session).await?)
 }
 
-/// Ends another owner's session and records the reason. Returns whether it existed.
+/// Ends another owner's session and records the reason. Returns whether it existed. Successors start
+/// at once; [`crate::acquisitions::kill`] makes them wait for the owner.
 pub async fn kill<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    unused: i64,
+    word: &Ended,
+) -> Result<bool, Error> {
+    Ok(record_kill(primitives, root, unused, word).await? && revoke(primitives, word.session).await?)
+}
+
+/// Records that a session is being killed. Returns whether it exists.
+pub(crate) async fn record_kill<P: Primitives>(
     primitives: &P,
     root: &Root,
     unused: i64,
@@ -152,12 +163,17 @@ pub async fn kill<P: Primitives>(
     check::session(word.session)?;
     check::note(&word.reason)?;
     check::optional_id("killer's", &word.by)?;
-    end(primitives, root, unused, &Ended { how: ended::How::Killed.into(), ..word.clone() }).await
+    record_end(primitives, root, unused, &Ended { how: ended::How::Killed.into(), ..word.clone() }).await
 }
 
 /// Writes the record before the session's keys disappear, so that clients that see them disappear
 /// find the reason. If two callers end a session, the first record stays.
-async fn end<P: Primitives>(primitives: &P, root: &Root, unused: i64, word: &Ended) -> Result<bool, Error> {
+async fn record_end<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    unused: i64,
+    word: &Ended,
+) -> Result<bool, Error> {
     if primitives.time_to_live(word.session).await?.is_none() {
         return Ok(false);
     }
@@ -172,9 +188,14 @@ async fn end<P: Primitives>(primitives: &P, root: &Root, unused: i64, word: &End
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
         answer => answer?,
     };
-    match primitives.revoke(word.session).await {
+    Ok(true)
+}
+
+/// Revokes a session's lease. Returns whether it existed.
+pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: i64) -> Result<bool, Error> {
+    match primitives.revoke(session).await {
         // The session has ended, by this call or by itself.
-        Err(Failure::Unknown(_)) => Ok(primitives.revoke(word.session).await.map(|_| true)?),
+        Err(Failure::Unknown(_)) => Ok(primitives.revoke(session).await.map(|_| true)?),
         gone => Ok(gone?),
     }
 }
@@ -187,6 +208,11 @@ pub async fn ended<P: Primitives>(
     session: i64,
 ) -> Result<Option<Ended>, Failure> {
     find(primitives, ended_key(root, session)).await
+}
+
+/// Returns whether successors may start without a lock delay after this end of a session.
+pub(crate) fn waives_delay(ended: &Ended) -> bool {
+    ended.how() == ended::How::Closed || ended.skip_delay
 }
 
 /// Returns a session's record, or `None` if the lease was not opened as a session.
@@ -244,7 +270,7 @@ pub fn from_hex(segment: &str) -> Option<i64> {
     (segment.len() == 16).then(|| u64::from_str_radix(segment, 16).ok())?.map(u64::cast_signed)
 }
 
-fn session_key(root: &Root, session: i64) -> Vec<u8> {
+pub(crate) fn session_key(root: &Root, session: i64) -> Vec<u8> {
     root.key(&["session", &hex(session)])
 }
 
@@ -252,7 +278,7 @@ fn opened_key(root: &Root, client_key: &str) -> Vec<u8> {
     root.key(&["opened", client_key])
 }
 
-fn ended_key(root: &Root, session: i64) -> Vec<u8> {
+pub(crate) fn ended_key(root: &Root, session: i64) -> Vec<u8> {
     root.key(&["ended", &hex(session)])
 }
 

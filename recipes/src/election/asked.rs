@@ -20,6 +20,10 @@ pub(super) fn created(key: Vec<u8>, revision: i64) -> Compare {
     }
 }
 
+pub(super) fn exists(key: Vec<u8>) -> Compare {
+    Compare { result: CompareResult::Greater.into(), ..created(key, 0) }
+}
+
 /// Requires that the key was last changed at this revision; 0: that it does not exist.
 pub(super) fn changed(key: Vec<u8>, revision: i64) -> Compare {
     Compare {

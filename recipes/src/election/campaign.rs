@@ -63,11 +63,19 @@ impl<P: Primitives> Elections<P> {
     /// Becomes a candidate, unless it already is one, and follows the candidacy.
     pub async fn campaign(&self, request: &CampaignRequest) -> Result<Campaign<P>, Error> {
         let keys = self.keys(&request.name);
-        let state = self.enqueue(&keys, request).await?;
+        let (state, deposed) = self.enqueue(&keys, request, true).await?;
         let (from, to) = keys.all();
         let changes = self.primitives.watch(from, to, state.revision + 1).await?;
         let mut fold = Fold::of(&request.candidate_id, request.session_id);
-        let ready = fold.begin(&keys, &state).into_iter().map(|event| (state.revision, event)).collect();
+        let events = match deposed {
+            Some(term) => {
+                fold.phase = Phase::Over;
+                vec![Event::Ended(term_ended(&term))]
+            }
+            None => fold.begin(&keys, &state),
+        };
+
+        let ready = events.into_iter().map(|event| (state.revision, event)).collect();
         Ok(Campaign {
             elections: self.clone(),
             keys,
@@ -97,6 +105,12 @@ impl<P: Primitives> Campaign<P> {
     /// Returns the next event and its revision, or `None` after [`Event::Ended`]. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<(i64, Event)>, Failure> {
         loop {
+            if let Some((_, Event::Ended(ended))) = self.ready.front()
+                && ended.end() == End::Deposed
+            {
+                // The leader must learn of its end even if this fails; it is then told twice.
+                let _ = self.elections.forget_deposed(&self.keys, &self.fold.id, self.fold.session).await;
+            }
             if let Some(told) = self.ready.pop_front() {
                 return Ok(Some(told));
             }

@@ -5,7 +5,7 @@ use tenure_proto::tenure::v1::stand_response::Outcome as Stood;
 use tenure_proto::tenure::v1::update_candidate_response::Outcome as Updated;
 use tenure_proto::tenure::v1::withdraw_response::Outcome as Withdrew;
 use tenure_proto::tenure::v1::{
-    CampaignRequest, Candidate, ElectionResignRequest, StandResponse, UpdateCandidateRequest,
+    CampaignRequest, Candidate, ElectionResignRequest, ElectionTerm, StandResponse, UpdateCandidateRequest,
     UpdateCandidateResponse, WithdrawRequest, WithdrawResponse,
 };
 
@@ -15,35 +15,69 @@ use super::wellformed::{self, CANDIDATES_MAX};
 use super::{Elections, Tries, asked, header};
 use crate::guard;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::Step;
+use crate::tracking::{self, slot::Slot};
 
 impl<P: Primitives> Elections<P> {
     /// Becomes a candidate, unless it already is one, and returns its state.
     pub async fn stand(&self, request: &CampaignRequest) -> Result<StandResponse, Error> {
         let keys = self.keys(&request.name);
-        let state = self.enqueue(&keys, request).await?;
-        stands(&keys, &state, &request.candidate_id, request.session_id).ok_or_else(|| {
-            let session = request.session_id;
-            Error::from(Refusal::session_gone(session))
-        })
+        let (state, _) = self.enqueue(&keys, request, false).await?;
+        stands(&keys, &state, &request.candidate_id, request.session_id)
+            .ok_or_else(|| Refusal::session_gone(request.session_id).into())
     }
 
     /// Becomes a candidate, unless it already is one. Returns the state after all due transitions.
-    pub(super) async fn enqueue(&self, keys: &Keys, request: &CampaignRequest) -> Result<State, Error> {
+    ///
+    /// With `may_reconnect`, an untracked candidate that has not been told that it was deposed does
+    /// not stand again. Its term is returned instead.
+    pub(super) async fn enqueue(
+        &self,
+        keys: &Keys,
+        request: &CampaignRequest,
+        may_reconnect: bool,
+    ) -> Result<(State, Option<ElectionTerm>), Error> {
         wellformed::campaign(request)?;
         let (id, session) = (&request.candidate_id, request.session_id);
+        let tracked = request.acquisition_id != 0;
+        let is_own = |candidate: &Candidate| !tracked || candidate.acquisition_id == request.acquisition_id;
+
         let mut tries = Tries::default();
         loop {
+            // In this order, a used id whose candidate is missing has certainly ended.
+            let slot =
+                Slot::read(&self.primitives, &self.root, session, request.acquisition_id, Fresh::Now).await?;
             let state = self.read(keys).await?;
-            if state.led_by(id, session).is_some() || state.position(id, session).is_some() {
+            let standing = state.standing(id, session);
+            if standing.is_some_and(is_own) {
                 break;
+            }
+
+            let mut step = Step::default();
+            if let Some(slot) = slot {
+                slot.check_unused()?;
+                slot.consume(&mut step, &self.root);
+            } else if may_reconnect && let Some(term) = self.deposed_term(keys, id, session, &state).await? {
+                return Ok((state, Some(term)));
+            }
+            if standing.is_some() {
+                let text = format!(
+                    "candidate {id:?} of this session already stands in election {:?}; use another id",
+                    keys.name()
+                );
+                return Err(Refusal::new(Reason::IdentityConflict, text).into());
             }
             if state.candidates.len() >= CANDIDATES_MAX {
                 let text =
                     format!("election {:?} has {CANDIDATES_MAX} candidates and takes no more", keys.name());
                 return Err(Refusal::new(Reason::QueueFull, text).into());
             }
-            let tried = match self.primitives.txn(enter_candidate(keys, &state, request)).await {
+
+            let mut txn = enter_candidate(keys, &state, request);
+            step.append_to(&mut txn);
+            let tried = match self.primitives.txn(txn).await {
                 Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(session).into()),
                 answer => answer.map(|response| response.succeeded.then(|| asked::revision(&response))),
             };
@@ -51,7 +85,32 @@ impl<P: Primitives> Elections<P> {
                 break;
             }
         }
-        Ok(self.help(keys).await?)
+
+        let state = self.help(keys).await?;
+        if tracked && !state.standing(id, session).is_some_and(is_own) {
+            return Err(Refusal::acquisition_ended().into());
+        }
+        Ok((state, None))
+    }
+
+    /// Returns the term of an untracked leader that has not been told that it was deposed.
+    async fn deposed_term(
+        &self,
+        keys: &Keys,
+        id: &str,
+        session: i64,
+        state: &State,
+    ) -> Result<Option<ElectionTerm>, Failure> {
+        let reads = Reads::default().key(keys.deposed(id, session));
+        let mut found = reads.run(&self.primitives, Fresh::Since(state.revision)).await?;
+        found.take_one().as_ref().map(decode).transpose()
+    }
+
+    /// Lets the next campaign of a deposed, untracked leader start a new candidacy.
+    pub(super) async fn forget_deposed(&self, keys: &Keys, id: &str, session: i64) -> Result<(), Failure> {
+        let mut step = Step::default();
+        step.delete(keys.deposed(id, session));
+        step.run(&self.primitives).await.map(|_| ())
     }
 
     /// Updates a waiting candidate's data.
@@ -122,16 +181,22 @@ impl<P: Primitives> Elections<P> {
                 continue;
             }
             let Some(at) = state.position(id, session) else {
+                if self.deposed_term(&keys, id, session, &state).await?.is_some() {
+                    self.forget_deposed(&keys, id, session).await?;
+                }
                 let outcome = if tries.unknown > 0 { Withdrew::Withdrawn } else { Withdrew::NotStanding };
                 return answer(outcome, state.revision);
             };
             let key = keys.candidate(id, session);
-            let txn = TxnRequest {
-                compare: vec![asked::created(key.clone(), state.candidates[at].value.since_revision)],
-                success: vec![asked::delete(key)],
-                failure: Vec::new(),
-            };
-            let tried = self.primitives.txn(txn).await;
+            let candidate = &state.candidates[at].value;
+            let mut step = Step::default();
+            step.created(key.clone(), candidate.since_revision);
+            step.delete(key);
+            if candidate.acquisition_id != 0 {
+                tracking::notify(&mut step, &self.root, session);
+            }
+
+            let tried = self.primitives.txn(step.txn()).await;
             let tried = tried.map(|response| response.succeeded.then(|| asked::revision(&response)));
             if let Some(revision) = tries.count(&keys, tried)? {
                 self.help(&keys).await?;
@@ -168,13 +233,17 @@ fn enter_candidate(keys: &Keys, state: &State, request: &CampaignRequest) -> Txn
         ineligible: request.ineligible,
         labels: request.labels.clone(),
         value: request.value.clone(),
+        acquisition_id: request.acquisition_id,
         ..Candidate::default()
     };
     let key = keys.candidate(&candidate.id, candidate.session_id);
     let last = state.last.as_ref().map_or(0, |last| last.changed);
     let mut txn = TxnRequest {
         compare: vec![asked::created(key.clone(), 0), asked::changed(keys.now(), last)],
-        success: vec![asked::put(key, &candidate, candidate.session_id)],
+        success: vec![
+            asked::put(key, &candidate, candidate.session_id),
+            asked::delete(keys.deposed(&candidate.id, candidate.session_id)),
+        ],
         failure: Vec::new(),
     };
     if !state.policy.kept {
@@ -196,5 +265,6 @@ fn updated(candidate: &Candidate, request: &UpdateCandidateRequest) -> Candidate
         value: request.value.clone().unwrap_or_else(|| candidate.value.clone()),
         seq: request.seq,
         since_revision: 0,
+        acquisition_id: candidate.acquisition_id,
     }
 }

@@ -44,10 +44,15 @@ pub(super) enum Timer {
     Tenure,
     /// Time that the leader has to hand over.
     Deadline,
+    /// The barrier of a revoked term: no election while its leader may still be working.
+    Revocation,
+    /// The lock delay starts once the barrier is gone. This key has no lease.
+    DelayPending,
 }
 
 impl Timer {
-    pub(super) const ALL: [Timer; 4] = [Timer::Delay, Timer::Settle, Timer::Tenure, Timer::Deadline];
+    pub(super) const ALL: [Timer; 6] =
+        [Timer::Delay, Timer::Settle, Timer::Tenure, Timer::Deadline, Timer::Revocation, Timer::DelayPending];
 
     pub(super) fn word(self) -> &'static str {
         match self {
@@ -55,6 +60,8 @@ impl Timer {
             Timer::Settle => "settle",
             Timer::Tenure => "tenure",
             Timer::Deadline => "deadline",
+            Timer::Revocation => "revocation",
+            Timer::DelayPending => "delay-pending",
         }
     }
 }
@@ -62,6 +69,10 @@ impl Timer {
 impl Keys {
     pub(super) fn new(root: Root, name: &str) -> Keys {
         Keys { root, name: name.to_owned() }
+    }
+
+    pub(super) fn root(&self) -> &Root {
+        &self.root
     }
 
     pub(super) fn name(&self) -> &str {
@@ -88,6 +99,11 @@ impl Keys {
 
     pub(super) fn candidate(&self, id: &str, session: i64) -> Vec<u8> {
         self.at(&["candidate", id, &hexadecimal(session)])
+    }
+
+    /// Returns the key that exists until an untracked leader has been told that it was deposed.
+    pub(super) fn deposed(&self, id: &str, session: i64) -> Vec<u8> {
+        self.at(&["deposed", id, &hexadecimal(session)])
     }
 
     pub(super) fn handover(&self) -> Vec<u8> {

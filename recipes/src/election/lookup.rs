@@ -168,8 +168,12 @@ fn pause(state: &State) -> Pause {
     if state.led {
         return Pause::None;
     }
+    if state.runs(Timer::Revocation) {
+        return Pause::Revocation;
+    }
     if state.runs(Timer::Delay)
-        || (state.lost().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.closed)
+        || state.runs(Timer::DelayPending)
+        || (state.lost().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.waives_delay)
     {
         return Pause::LockDelay;
     }

@@ -28,12 +28,13 @@ mod transition;
 mod wellformed;
 
 use tenure_proto::etcdserverpb::ResponseHeader;
-use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm, ended};
+use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 use crate::session;
+use crate::tracking::revocation;
 use keys::{KeyRole, Keys};
 use rules::Verdict;
 use state::{SessionEnd, State};
@@ -84,6 +85,11 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
     elections.resign(&request).await.map(|_| ())
 }
 
+/// Returns the key of an election's switchover in progress.
+pub(crate) fn handover_key(root: &Root, name: &str) -> Vec<u8> {
+    Keys::new(root.clone(), name).handover()
+}
+
 /// Result of a decision.
 struct Decided<T> {
     answer: T,
@@ -109,7 +115,7 @@ impl<P: Primitives> Elections<P> {
         if let Some(leader) = state.lost().and_then(|term| term.leader.as_ref()) {
             let ended = session::ended(&self.primitives, &self.root, leader.session_id).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
-                closed: ended.how() == ended::How::Closed,
+                waives_delay: session::waives_delay(&ended),
                 note: ended.reason,
             });
         }
@@ -167,6 +173,14 @@ impl<P: Primitives> Elections<P> {
         let in_order = tries.lost < TRIES_IN_ORDER;
         let txn = transition.txn(keys, state, &leases, in_order);
         let response = self.primitives.txn(txn).await?;
+
+        if response.succeeded
+            && transition.revocation.is_some()
+            && let Some(leader) = state.last_leader()
+        {
+            // The transition has been made. If this fails, the server's reconciler starts the timer.
+            let _ = revocation::start_timers(&self.primitives, &self.root, leader.session_id).await;
+        }
         Ok(response.succeeded.then(|| asked::revision(&response)))
     }
 }

@@ -2,9 +2,11 @@
 //! leads next, when nobody may, and what resigning, deposing and switching over do.
 
 use tenure_proto::tenure::v1::election_term::End;
+use tenure_proto::tenure::v1::revocation::Cause;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{
-    Candidate, ElectionResignRequest, ElectionTerm, EndedTransfer, Handover, TransferRequest,
+    Candidate, ElectionResignRequest, ElectionTerm, Ended, EndedTransfer, Handover, Revocation,
+    TransferRequest,
 };
 
 use super::keys::Timer;
@@ -87,13 +89,29 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     Verdict::Do(Box::new(transition), Departure::Gone)
 }
 
-/// Ends the term for an operator.
+/// Ends the term for an operator. With `skip_delay`, also ends the wait after its earlier revocation.
 pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) -> Verdict<Departure> {
+    let is_latest = state.last.as_ref().is_some_and(|last| last.value.token == token);
+    if skip_delay && is_latest && state.runs(Timer::Revocation) {
+        let mut stopped_timers = vec![Timer::Revocation, Timer::DelayPending];
+        stopped_timers.retain(|timer| state.runs(*timer));
+        return Verdict::Do(Box::new(Transition { stopped_timers, ..succession(state) }), Departure::Gone);
+    }
+
     if state.current(token).is_none() {
         return Verdict::Say(Departure::NotCurrent);
     }
     let ending = Ending { end: End::Deposed, note: note.to_owned(), transfer_id: String::new() };
-    Verdict::Do(Box::new(deposing(state, ending, skip_delay)), Departure::Gone)
+    Verdict::Do(Box::new(deposing(state, ending, "", skip_delay)), Departure::Gone)
+}
+
+/// Ends the term of a leader whose session is being killed.
+pub(super) fn kill(state: &State, token: i64, ended: &Ended) -> Verdict<()> {
+    if state.current(token).is_none() {
+        return Verdict::Say(());
+    }
+    let ending = Ending { end: End::SessionExpired, note: ended.reason.clone(), transfer_id: String::new() };
+    Verdict::Do(Box::new(deposing(state, ending, &ended.by, ended.skip_delay)), ())
 }
 
 /// Starts a switchover to a candidate, for an operator.
@@ -130,6 +148,7 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<S
         force: request.force,
         requested_by: request.requested_by.clone(),
         preemption: false,
+        skip_delay: request.skip_delay,
     };
     Verdict::Do(Box::new(asking(handover.clone())), Switching::Under(handover))
 }
@@ -149,7 +168,7 @@ fn due_under(state: &State, term: &ElectionTerm) -> Option<Transition> {
         let note =
             format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
         let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone() };
-        deposing(state, ending, false)
+        deposing(state, ending, &handover.requested_by, handover.skip_delay)
     } else {
         giving_up(Reason::Deadline)
     })
@@ -173,17 +192,30 @@ fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
         force: true,
         requested_by: "policy".to_owned(),
         preemption: true,
+        skip_delay: false,
     }))
 }
 
 fn due_in_vacancy(state: &State) -> Option<Transition> {
+    let delay_s = state.policy.lock_delay_s;
+    if state.runs(Timer::Revocation) {
+        return None;
+    }
+    if state.runs(Timer::DelayPending) {
+        let timers = if delay_s > 0 { vec![(Timer::Delay, delay_s)] } else { Vec::new() };
+        return Some(Transition {
+            timers,
+            stopped_timers: vec![Timer::DelayPending],
+            ..Transition::default()
+        });
+    }
+
     let end = state.lost().map(|_| Ending {
         end: End::SessionExpired,
         note: state.session_end.note.clone(),
         transfer_id: String::new(),
     });
-    let delay_s = state.policy.lock_delay_s;
-    if end.is_some() && delay_s > 0 && !state.session_end.closed {
+    if end.is_some() && delay_s > 0 && !state.session_end.waives_delay {
         return Some(Transition { end, timers: vec![(Timer::Delay, delay_s)], ..Transition::default() });
     }
     let mut transition = if state.runs(Timer::Delay) { Transition::default() } else { filling(state) };
@@ -204,25 +236,37 @@ fn filling(state: &State) -> Transition {
             return Transition::default();
         }
     }
-    let mut transition = starting(state, target.or_else(|| state.best()), target.is_none());
-    transition.handover = state.handover.as_ref().map(|_| match target {
-        Some(_) => Switch::Ends(Phase::Forced, Reason::None),
-        None => given_up(Reason::TargetGone),
-    });
-    transition
+    succession(state)
 }
 
 /// Removes a leader that did not resign.
-fn deposing(state: &State, ending: Ending, skip_delay: bool) -> Transition {
-    let delay_s = state.policy.lock_delay_s;
-    if delay_s > 0 && !skip_delay {
-        let timers = vec![(Timer::Delay, delay_s)];
-        return Transition { end: Some(ending), timers, ..Transition::default() };
-    }
+fn deposing(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
+    let tracked = state.last_leader().is_some_and(|leader| leader.acquisition_id != 0);
+    let cause = if ending.end == End::Deposed { Cause::Deposed } else { Cause::Killed };
+    let revocation = state.leading().filter(|_| tracked).map(|term| Revocation {
+        cause: cause.into(),
+        token: term.token,
+        reason: ending.note.clone(),
+        by: by.to_owned(),
+        ..Revocation::default()
+    });
+
+    let waiting = |open_timers| Transition { open_timers, ..Transition::default() };
+    let next = match (tracked, state.policy.lock_delay_s) {
+        _ if skip_delay => succession(state),
+        (true, 0) => waiting(vec![Timer::Revocation]),
+        (true, _) => waiting(vec![Timer::Revocation, Timer::DelayPending]),
+        (false, 0) => succession(state),
+        (false, delay_s) => Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() },
+    };
+    Transition { end: Some(ending), revocation, ..next }
+}
+
+/// Elects the target of the switchover in progress, or else the best candidate.
+fn succession(state: &State) -> Transition {
     let target = state.target();
     let chosen = target.or_else(|| state.best());
     let mut transition = starting(state, chosen, target.is_none());
-    transition.end = Some(ending);
     transition.handover = state.handover.as_ref().map(|_| match target {
         Some(_) => Switch::Ends(Phase::Forced, Reason::None),
         None => given_up(Reason::TargetGone),

@@ -50,8 +50,8 @@ pub(super) struct StoredValue<T> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SessionEnd {
-    /// The owner closed it, so it no longer acts as a leader.
-    pub closed: bool,
+    /// The owner closed it, or an operator chose to skip the lock delay.
+    pub waives_delay: bool,
     pub note: String,
 }
 
@@ -157,6 +157,19 @@ impl State {
             .filter(|_| !self.led)
             .map(|last| &last.value)
             .filter(|term| term.end() == End::Running)
+    }
+
+    /// Returns the leader of the latest term, current or ended.
+    pub(super) fn last_leader(&self) -> Option<&Candidate> {
+        self.last.as_ref()?.value.leader.as_ref()
+    }
+
+    /// Returns the candidate with this identity if it waits or leads.
+    pub(super) fn standing(&self, id: &str, session: i64) -> Option<&Candidate> {
+        match self.led_by(id, session) {
+            Some(term) => term.leader.as_ref(),
+            None => self.position(id, session).map(|at| &self.candidates[at].value),
+        }
     }
 
     pub(super) fn runs(&self, timer: Timer) -> bool {

@@ -8,16 +8,17 @@ use tenure_proto::tenure::v1::election_resign_response::Outcome as Resigned;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{
     DeposeRequest, DeposeResponse, ElectionProclaimRequest, ElectionProclaimResponse, ElectionResignRequest,
-    ElectionResignResponse, ElectionTerm,
+    ElectionResignResponse, ElectionTerm, Ended,
 };
 
-use super::keys::Keys;
+use super::keys::{Keys, Timer};
 use super::rules::{self, Departure};
 use super::wellformed;
 use super::{Decided, Elections, Tries, asked, header, state};
 use crate::check;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
+use crate::tracking::revocation;
 
 impl<P: Primitives> Elections<P> {
     /// Changes the published value.
@@ -88,16 +89,24 @@ impl<P: Primitives> Elections<P> {
         let rule =
             |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
         let Decided { revision, done, next, .. } = self.decide(&keys, rule).await?;
+
+        let barrier = self.primitives.range(asked::key(keys.timer(Timer::Revocation))).await?.kvs;
+        let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
         if done {
             let outcome = Deposed::Deposed.into();
-            return Ok(DeposeResponse { header: header(revision), outcome, next });
+            return Ok(DeposeResponse { header: header(revision), outcome, next, max_wait_s });
         }
         let (ended, revision) = self.ended(&keys, request.token).await?;
         let outcome = match ended.filter(|term| term.end() == End::Deposed) {
             Some(_) => Deposed::Deposed,
             None => Deposed::NotCurrent,
         };
-        Ok(DeposeResponse { header: header(revision), outcome: outcome.into(), next })
+        Ok(DeposeResponse { header: header(revision), outcome: outcome.into(), next, max_wait_s })
+    }
+
+    /// Revokes the term of a leader whose session is being killed.
+    pub(crate) async fn revoke_killed(&self, name: &str, token: i64, ended: &Ended) -> Result<(), Error> {
+        self.decide(&self.keys(name), |state| rules::kill(state, token, ended)).await.map(|_| ())
     }
 
     /// Returns the recorded term with this token, if it has ended.

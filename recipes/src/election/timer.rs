@@ -3,6 +3,7 @@
 //! nothing permanent behind.
 
 use super::keys::{Keys, Timer};
+use crate::key::derived_lease;
 use crate::primitives::{Failure, Primitives};
 
 /// Number of ids to try for one purpose if another lease uses one of them.
@@ -19,7 +20,7 @@ pub(super) async fn lease<P: Primitives>(
     ttl_s: i64,
 ) -> Result<i64, Failure> {
     for number in 0..IDS {
-        let lease = id(keys, timer, about, number);
+        let lease = derived_lease(&[&keys.timer(timer), about.as_bytes(), &[number]]);
         if obtain(primitives, lease, ttl_s).await? {
             return Ok(lease);
         }
@@ -51,15 +52,4 @@ async fn obtain<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result
         }
     }
     Ok(false)
-}
-
-/// Derives a positive lease id (FNV-1a), as evenly distributed as a random one.
-fn id(keys: &Keys, timer: Timer, about: &str, number: u8) -> i64 {
-    const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
-    const PRIME: u64 = 0x0000_0100_0000_01b3;
-    let parts = [&keys.timer(timer)[..], about.as_bytes(), &[number]];
-    let hash = parts.iter().fold(BASIS, |hash, part| {
-        part.iter().chain(&[0xff]).fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
-    });
-    (hash >> 1).max(1).cast_signed()
 }

@@ -5,11 +5,15 @@
 use tenure_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
-use tenure_proto::tenure::v1::{Candidate, ElectionTerm, EndedTransfer, Handover};
+use tenure_proto::tenure::v1::{
+    Candidate, ElectionTerm, EndedTransfer, Handover, Revocation, RevocationRecord,
+};
 
 use super::asked;
 use super::keys::{Keys, Timer};
 use super::state::{State, StoredValue};
+use crate::step::Step;
+use crate::tracking::{self, revocation};
 
 /// Number of recorded switchovers, so that a caller that lost the response can ask for the outcome.
 const TRANSFERS_KEPT: usize = 16;
@@ -28,6 +32,12 @@ pub(super) struct Transition {
     pub handover: Option<Switch>,
     /// Periods to start, with their length in seconds.
     pub timers: Vec<(Timer, i64)>,
+    /// Periods to start whose length is not known yet.
+    pub open_timers: Vec<Timer>,
+    /// Periods to end now.
+    pub stopped_timers: Vec<Timer>,
+    /// Set if the term of a tracked leader is ended by force.
+    pub revocation: Option<Revocation>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -89,7 +99,43 @@ impl Transition {
         if self.settling {
             success.push(asked::put_text(keys.settling(), &state.epoch().to_string(), 0));
         }
-        TxnRequest { compare: self.compares(keys, state, in_order), success, failure: Vec::new() }
+        for timer in &self.open_timers {
+            success.push(asked::put_text(keys.timer(*timer), &state.epoch().to_string(), 0));
+        }
+        success.extend(self.stopped_timers.iter().map(|timer| asked::delete(keys.timer(*timer))));
+
+        let mut txn =
+            TxnRequest { compare: self.compares(keys, state, in_order), success, failure: Vec::new() };
+        self.track(keys, state).append_to(&mut txn);
+        txn
+    }
+
+    /// Returns the notices and revocation records for the tracked candidates that are affected.
+    fn track(&self, keys: &Keys, state: &State) -> Step {
+        let root = keys.root();
+        let mut step = Step::default();
+
+        let elected = self.start.as_ref().map(|start| &start.candidate.value);
+        let leading = state.last_leader().filter(|_| state.led);
+        for candidate in elected.into_iter().chain(leading).filter(|candidate| candidate.acquisition_id != 0)
+        {
+            tracking::notify(&mut step, root, candidate.session_id);
+        }
+
+        let Some(&Candidate { session_id: session, acquisition_id, .. }) = state.last_leader() else {
+            return step;
+        };
+        if let Some(revocation) = self.revocation.clone() {
+            let blocks = self.open_timers.contains(&Timer::Revocation);
+            let barrier = if blocks { keys.timer(Timer::Revocation) } else { Vec::new() };
+            let revocation = Some(Revocation { name: keys.name().to_owned(), ..revocation });
+            let record = RevocationRecord { session, acquisition_id, revocation, barrier: barrier.into() };
+            revocation::begin(&mut step, root, &record);
+        }
+        if self.stopped_timers.contains(&Timer::Revocation) {
+            step.delete(revocation::key(root, session, acquisition_id, keys.name()));
+        }
+        step
     }
 
     /// Requires that the state which the decision depended on is unchanged. Timers need no
@@ -118,6 +164,7 @@ impl Transition {
             compares
                 .push(asked::changed(keys.settling(), changed(state.settling.as_ref().map(|it| it.changed))));
         }
+        compares.extend(self.stopped_timers.iter().map(|timer| asked::exists(keys.timer(*timer))));
         compares
     }
 
@@ -137,6 +184,9 @@ impl Transition {
         }
         if state.led {
             success.push(asked::delete(keys.leader(record.epoch)));
+        }
+        if let (End::Deposed, Some(leader @ Candidate { acquisition_id: 0, .. })) = (end, &record.leader) {
+            success.push(asked::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
         }
         if let (true, Some(leader)) = (self.stand_again, record.leader) {
             let again = Candidate { seq: 0, since_revision: 0, ..leader };

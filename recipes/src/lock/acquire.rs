@@ -5,17 +5,19 @@ use tenure_proto::tenure::v1::{
     LockGrant, LockHolding, LockMode, LockPlace, LockPolicy, LockQueued, LockRecord, LockSpec,
 };
 
-use super::keys::{Keys, Owner, hexadecimal};
+use super::claim::{Claim, QueuePlace, claim, grant_of, grants_of, queue_entry};
+use super::keys::{Keys, hexadecimal};
 use super::plan::{Grant, Plan};
-use super::reading::{Entry, Found, Fresh, Reads, Seen, decode, line_before, policy_of, waiting};
+use super::reading::{Seen, line_before, policy_of, waiting};
 use super::reconcile::{overdue, reconcile_once};
 use super::request::{LockRequest, QUEUE_MAX, admits, settle_capacity};
-use super::step::{Ran, Step};
 use super::{TRIES_MAX, crowded};
-use crate::guard;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads};
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::{Ran, Step};
+use crate::tracking::slot::Slot;
 
 /// Result of an attempt to acquire.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,27 +32,6 @@ pub enum Acquired {
         obstacle: String,
         revision: i64,
     },
-}
-
-/// A place in the queue of every requested lock.
-#[derive(Clone, Debug, PartialEq)]
-pub struct QueuePlace {
-    pub owner: Owner,
-    /// Ordered by name.
-    pub locks: Vec<LockSpec>,
-    pub number: String,
-    /// The owner was waiting at this revision.
-    pub revision: i64,
-}
-
-/// An owner's grants or places in the queues of the given locks.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Claim {
-    Nothing,
-    Held(Vec<Grant>),
-    Waiting(QueuePlace),
-    /// Partly held, partly waited for: it belongs to another acquisition.
-    Mixed,
 }
 
 /// Acquires the requested locks. If they are not available, joins the queue if `queue` is set and
@@ -99,30 +80,36 @@ impl<P: Primitives> Call<'_, P> {
         patient: bool,
     ) -> Result<Option<Acquired>, Error> {
         let (sights, own, revision) = self.look(&request, fresh).await?;
-        let unused = sights.iter().all(|sight| sight.seen.written == 0);
-        if !unused && fresh == Fresh::Any {
-            return self.enqueue_behind(&request, &sights, revision).await;
-        }
+        let session = request.owner.session;
+        let slot =
+            Slot::read(self.primitives, self.root, session, request.acquisition_id, Fresh::Since(revision))
+                .await?;
+        let ended = slot.as_ref().and_then(|slot| slot.check_unused().err());
+        let step = self.conditions(&request, &sights, slot.as_ref());
+
         // Without a state key there are no holders and no waiters.
-        if own && !unused {
-            match claim(self.primitives, self.root, &request.owner, &request.locks, Fresh::Since(revision))
-                .await?
-            {
-                (Claim::Nothing, _) => return Ok(None),
-                (Claim::Held(held), revision) => {
-                    return Ok(Some(same_grants(self.root, &request, &held, revision)?));
-                }
-                (Claim::Waiting(queued), _) => return Ok(Some(same_request(&request, queued)?)),
-                (Claim::Mixed, _) => return Err(another(&request).into()),
-            }
+        let unused = sights.iter().all(|sight| sight.seen.written == 0);
+        if fresh == Fresh::Any && ended.is_some() {
+            return Ok(None);
         }
+        if fresh == Fresh::Any && !unused {
+            return self.enqueue_behind(step, &request, &sights, revision).await;
+        }
+        if let Some(ended) = ended {
+            return self.resume_tracked(request, &sights, ended).await;
+        }
+        if own && !unused {
+            return self.resume(&request, revision).await;
+        }
+
         for (spec, sight) in request.locks.iter_mut().zip(&sights) {
             settle_capacity(spec, &sight.policy, &sight.seen.record)?;
         }
         let terms = terms(&request, &sights);
         let Some(obstacle) = self.obstacle(&request, &sights, revision).await? else {
-            return self.grant(&request, &terms, &sights, revision).await;
+            return self.grant(step, &request, &terms, &sights, revision).await;
         };
+
         let (spec, sight) = (&request.locks[obstacle], &sights[obstacle]);
         let fresh = Fresh::Since(revision);
         // If others wait already, they and the server's reconciler complete overdue transitions.
@@ -139,7 +126,80 @@ impl<P: Primitives> Call<'_, P> {
         // While the lock is held exclusively, another waiter's departure cannot grant it to this
         // one, so a short delay costs nothing.
         let unhurried = patient && behind && sights.len() == 1 && sight.seen.record.exclusive.is_some();
-        self.enqueue(Step::default(), &request, &terms, &sights, revision, unhurried).await
+        self.enqueue(step, &request, &terms, &sights, revision, unhurried).await
+    }
+
+    /// Returns the start of any transaction that begins the acquisition.
+    fn conditions(&self, request: &LockRequest, locks: &[ReadLock], slot: Option<&Slot>) -> Step {
+        let mut step = Step::default();
+        for (spec, lock) in request.locks.iter().zip(locks) {
+            let keys = Keys::new(self.root, &spec.name);
+            if let Some(written) = lock.policy_written {
+                step.unchanged(keys.policy(), written);
+            }
+            if spec.mode() != LockMode::Exclusive {
+                step.absent(keys.mark(&request.owner));
+            }
+        }
+
+        if let Some(slot) = slot {
+            slot.consume(&mut step, self.root);
+        }
+        step
+    }
+
+    /// Handles a request whose owner already has keys, and whose acquisition id is absent or new.
+    async fn resume(&self, request: &LockRequest, revision: i64) -> Result<Option<Acquired>, Error> {
+        let Call { primitives, root, .. } = *self;
+        let untracked = request.acquisition_id == 0;
+        match claim(primitives, root, &request.owner, &request.locks, Fresh::Since(revision)).await? {
+            (Claim::Held(held), revision) if untracked => {
+                return Ok(Some(same_grants(root, request, &held, revision)?));
+            }
+            (Claim::Waiting(place), _) if untracked => return Ok(Some(same_request(request, place)?)),
+            (Claim::Nothing, _) => {}
+            _ => return Err(another(request).into()),
+        }
+
+        // The mark of a lost or revoked grant may be left. It must go before the owner gets another.
+        for spec in &request.locks {
+            let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
+            if barrier.run(primitives, Fresh::Since(revision)).await?.take_one().is_some() {
+                return Err(another(request).into());
+            }
+            reconcile_once(primitives, root, &spec.name, request.unix_ms).await?;
+        }
+        Ok(None)
+    }
+
+    /// Handles a request whose acquisition id was used before. Fails with `ended` unless that
+    /// acquisition is still whole.
+    async fn resume_tracked(
+        &self,
+        mut request: LockRequest,
+        locks: &[ReadLock],
+        ended: Refusal,
+    ) -> Result<Option<Acquired>, Error> {
+        let Call { primitives, root, .. } = *self;
+        let id = request.acquisition_id;
+        match claim(primitives, root, &request.owner, &request.locks, Fresh::Now).await? {
+            (Claim::Held(held), revision) if held.iter().all(|held| held.holding.acquisition_id == id) => {
+                return Ok(Some(same_grants(root, &request, &held, revision)?));
+            }
+            (Claim::Waiting(place), _) => {
+                let Some(entry) = queue_entry(primitives, root, &place).await? else { return Ok(None) };
+                if entry.queued.acquisition_id == id {
+                    return Ok(Some(same_request(&request, place)?));
+                }
+            }
+            _ => {}
+        }
+
+        // If a reduced capacity has ended the wait, say so.
+        for (spec, lock) in request.locks.iter_mut().zip(locks) {
+            settle_capacity(spec, &lock.policy, &lock.seen.record)?;
+        }
+        Err(ended.into())
     }
 
     /// Joins the queue of an exclusive lock for which others wait already. The state that was read may
@@ -147,6 +207,7 @@ impl<P: Primitives> Call<'_, P> {
     /// and the policy. This saves the proof that this member's state is current.
     async fn enqueue_behind(
         &self,
+        mut step: Step,
         request: &LockRequest,
         sights: &[ReadLock],
         revision: i64,
@@ -156,12 +217,9 @@ impl<P: Primitives> Call<'_, P> {
         if !self.queue || !is_exclusive || !self.somebody_waits(spec, sight, revision).await? {
             return Ok(None);
         }
-        let (keys, mut step) = (Keys::new(self.root, &spec.name), Step::default());
+        let keys = Keys::new(self.root, &spec.name);
         let (after, end) = keys.queue_from(&hexadecimal(revision + 1));
         step.empty(after, end);
-        if let Some(written) = sight.policy_written {
-            step.unchanged(keys.policy(), written);
-        }
         self.enqueue(step, request, &terms(request, sights), sights, revision, true).await
     }
 
@@ -178,7 +236,7 @@ impl<P: Primitives> Call<'_, P> {
                 reads = reads.key(keys.policy());
             }
             if closely {
-                reads = reads.key(keys.place(&request.owner));
+                reads = reads.key(keys.place(&request.owner)).key(keys.mark(&request.owner));
                 reads = reads.key(keys.holder(&request.owner, false)).key(keys.holder(&request.owner, true));
             }
         }
@@ -193,7 +251,7 @@ impl<P: Primitives> Call<'_, P> {
                 sight.policy_written = Some(found.map_or(0, |kv| kv.mod_revision));
             }
             sights.push(sight);
-            for _ in 0..if closely { 3 } else { 0 } {
+            for _ in 0..if closely { 4 } else { 0 } {
                 own |= found.take_one().is_some();
             }
         }
@@ -234,12 +292,14 @@ impl<P: Primitives> Call<'_, P> {
 
     async fn grant(
         &self,
+        step: Step,
         request: &LockRequest,
         terms: &LockHolding,
         sights: &[ReadLock],
         looked: i64,
     ) -> Result<Option<Acquired>, Error> {
         let mut plan = Plan::new(self.primitives, self.root, request.unix_ms);
+        *plan.step() = step;
         for (spec, sight) in request.locks.iter().zip(sights) {
             plan.take_in(&spec.name, sight.seen.clone(), Fresh::Since(looked)).await?;
             if !plan.nobody_waits(&spec.name) {
@@ -273,6 +333,9 @@ impl<P: Primitives> Call<'_, P> {
             delay_s: terms.delay_s,
             labels: terms.labels.clone(),
             since_unix_ms: request.unix_ms,
+            acquisition_id: request.acquisition_id,
+            notify: request.notify && request.acquisition_id != 0,
+            leaving: false,
         };
         let place = LockPlace { number: number.clone() };
         for (spec, sight) in request.locks.iter().zip(sights) {
@@ -327,6 +390,8 @@ fn terms(request: &LockRequest, sights: &[ReadLock]) -> LockHolding {
         delay_s: request.delay_s.unwrap_or_else(by_policy),
         labels: request.labels.clone(),
         since_unix_ms: request.unix_ms,
+        acquisition_id: request.acquisition_id,
+        lock_count: if request.acquisition_id == 0 { 0 } else { request.locks.len() as u32 },
         ..LockHolding::default()
     }
 }
@@ -340,51 +405,6 @@ fn done(ran: Result<Ran, Failure>, request: &LockRequest) -> Result<Option<i64>,
         Err(Failure::LeaseUnknown) => Err(Refusal::session_gone(request.owner.session).into()),
         Err(failure) => Err(failure.into()),
     }
-}
-
-/// Returns what the owner holds or waits for among these locks, and the revision of the answer.
-pub(super) async fn claim<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    owner: &Owner,
-    locks: &[LockSpec],
-    fresh: Fresh,
-) -> Result<(Claim, i64), Failure> {
-    let mut fresh = fresh;
-    for _ in 0..TRIES_MAX {
-        let mut reads = Reads::default();
-        for spec in locks {
-            let keys = Keys::new(root, &spec.name);
-            reads = reads.key(keys.place(owner)).key(keys.holder(owner, false)).key(keys.holder(owner, true));
-        }
-        let mut found = reads.run(primitives, fresh).await?;
-        let (mut held, mut places): (Vec<Grant>, Vec<(&str, LockPlace)>) = (Vec::new(), Vec::new());
-        for spec in locks {
-            if let Some(kv) = found.take_one() {
-                places.push((&spec.name, decode(&kv)?));
-            }
-            held.extend(held_of(owner, &mut found)?);
-        }
-        let revision = found.revision;
-        match (held.len(), places.first()) {
-            (0, None) => return Ok((Claim::Nothing, revision)),
-            (all, None) if all == locks.len() => return Ok((Claim::Held(held), revision)),
-            (0, Some((name, place))) if places.len() == locks.len() => {
-                let key = Keys::new(root, name).queued(&place.number, owner);
-                let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
-                if let Some(kv) = found.take_one() {
-                    let Entry { number, queued, .. } = Entry::of(root, &kv)?;
-                    let (owner, locks) = (owner.clone(), queued.locks);
-                    let queued = QueuePlace { owner, locks, number, revision: found.revision };
-                    return Ok((Claim::Waiting(queued), found.revision));
-                }
-                // Between the two reads the place was granted or given up.
-                fresh = Fresh::Now;
-            }
-            _ => return Ok((Claim::Mixed, revision)),
-        }
-    }
-    Err(crowded(&locks[0].name))
 }
 
 fn same_grants(
@@ -416,35 +436,4 @@ fn another(request: &LockRequest) -> Refusal {
         request.owner.id, request.locks[0].name
     );
     Refusal::new(Reason::IdentityConflict, text)
-}
-
-fn held_of(owner: &Owner, found: &mut Found) -> Result<Option<Grant>, Failure> {
-    let mut held = None;
-    for upgraded in [false, true] {
-        if let Some(kv) = found.take_one() {
-            let (owner, token) = (owner.clone(), kv.create_revision);
-            held = Some(Grant { owner, upgraded, token, holding: decode(&kv)? });
-        }
-    }
-    Ok(held)
-}
-
-pub(super) fn grant_of(root: &Root, owner: &Owner, spec: &LockSpec, upgraded: bool, token: i64) -> LockGrant {
-    let key = Keys::new(root, &spec.name).holder(owner, upgraded);
-    LockGrant {
-        name: spec.name.clone(),
-        mode: spec.mode,
-        permits: spec.permits,
-        token,
-        guard: Some(guard::of(&key, token)),
-    }
-}
-
-/// Builds the grants from what is held, which may differ from the request after a conversion.
-pub(super) fn grants_of(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
-    let grant = |(spec, held): (&LockSpec, &Grant)| {
-        let spec = LockSpec { mode: held.holding.mode, permits: held.holding.permits, ..spec.clone() };
-        grant_of(root, &held.owner, &spec, held.upgraded, held.token)
-    };
-    locks.iter().zip(held).map(grant).collect()
 }

@@ -3,23 +3,24 @@
 
 use tenure_proto::tenure::v1::{LockGrant, LockHolding, LockMode, LockSpec};
 
-use super::acquire::grant_of;
+use super::claim::grant_of;
 use super::keys::{Keys, Owner};
 use super::leave::{find, find_by_token};
 use super::plan::{Grant, Plan};
-use super::reading::{Fresh, Seen};
-use super::step::{Ran, Step};
+use super::reading::Seen;
 use super::{TRIES_MAX, crowded, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::Fresh;
 use crate::refusal::{Error, Reason, Refusal};
+use crate::step::{Ran, Step};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Converted {
     /// Held in the requested mode.
     Granted { grant: LockGrant, revision: i64 },
-    /// There are other holders. The grant is unchanged.
+    /// There are other holders, or a lock delay is in progress. The grant is unchanged.
     Busy { grant: LockGrant, revision: i64 },
     /// The grant has ended.
     NotCurrent { revision: i64 },
@@ -45,8 +46,10 @@ pub async fn convert<P: Primitives>(
     let mut fresh = Fresh::Any;
     for _ in 0..TRIES_MAX {
         let (seen, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
-        let Some(held) = held(primitives, root, name, token, owner, &seen, Fresh::Since(revision)).await?
-        else {
+        let held = held(primitives, root, name, token, owner, &seen, Fresh::Since(revision)).await?;
+        // Only a repeated upgrade may name a grant by its former token.
+        let repeats_upgrade = |held: &Grant| mode == LockMode::Exclusive && held.holding.mode() == mode;
+        let Some(held) = held.filter(|held| held.token == token || repeats_upgrade(held)) else {
             if fresh == Fresh::Now {
                 return Ok(Converted::NotCurrent { revision });
             }
@@ -64,7 +67,7 @@ pub async fn convert<P: Primitives>(
         }
         // An answer without a transaction must rest on a state read after the call began.
         let same = held.holding.mode() == mode;
-        if same || mode == LockMode::Exclusive && seen.record.holders > 1 {
+        if same || mode == LockMode::Exclusive && (seen.record.holders > 1 || seen.record.delay_lease != 0) {
             if fresh != Fresh::Now {
                 fresh = Fresh::Now;
                 continue;
@@ -107,7 +110,7 @@ async fn held<P: Primitives>(
 ) -> Result<Option<Grant>, Failure> {
     let exclusive =
         seen.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
-    let owner = exclusive.as_ref().or(owner);
+    let owner = owner.or(exclusive.as_ref());
     let same = find_by_token(primitives, root, name, token, owner, fresh).await?;
     if same.is_some() || exclusive.is_none() {
         return Ok(same);
@@ -127,11 +130,12 @@ async fn plan<P: Primitives>(
     fresh: Fresh,
 ) -> Result<(Step, bool), Failure> {
     let mut plan = Plan::new(primitives, root, unix_ms);
+    // The holder key is written from what was read, so a new request to release would be lost.
+    plan.step().value_is(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
     plan.take_in(name, seen, fresh).await?;
     if mode == LockMode::Exclusive {
         let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
-        let terms =
-            LockHolding { converted_from: held.token, release_requested: None, ..held.holding.clone() };
+        let terms = LockHolding { converted_from: held.token, ..held.holding.clone() };
         plan.release(name, held);
         plan.hold(name, &held.owner, &spec, &terms, !held.upgraded);
         return Ok((plan.finish(), false));

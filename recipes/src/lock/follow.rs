@@ -6,13 +6,13 @@ use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::tenure::v1::lock_event::{End, Ended, ReleaseRequested};
 use tenure_proto::tenure::v1::{LockBroken, LockGrant, LockHolding, LockSpec, ended};
 
-use super::acquire::{Claim, QueuePlace, claim, grants_of};
+use super::claim::{Claim, QueuePlace, claim, grants_of};
 use super::keys::{Keys, Owner};
 use super::plan::Grant;
-use super::reading::{Fresh, Reads, decode};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
 use crate::session;
 
@@ -32,6 +32,8 @@ pub struct AcquireProgress<P: Primitives> {
     spec: [LockSpec; 1],
     owner: Owner,
     state: State<P>,
+    /// A request to release that was found with the grant and is reported next.
+    pending: Option<(AcquireState, i64)>,
 }
 
 enum State<P: Primitives> {
@@ -58,12 +60,16 @@ pub fn follow<P: Primitives>(
     owner.check()?;
     let spec = [LockSpec { name: name.to_owned(), ..LockSpec::default() }];
     let (primitives, root, owner) = (primitives.clone(), root.clone(), owner.clone());
-    Ok(AcquireProgress { primitives, root, spec, owner, state: State::Look(Fresh::Now) })
+    Ok(AcquireProgress { primitives, root, spec, owner, state: State::Look(Fresh::Now), pending: None })
 }
 
 impl<P: Primitives> AcquireProgress<P> {
     /// Returns the next state and its revision, or `None` after the last. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<(AcquireState, i64)>, Failure> {
+        if let Some(pending) = self.pending.take() {
+            return Ok(Some(pending));
+        }
+
         loop {
             let change = match &mut self.state {
                 State::Over => return Ok(None),
@@ -129,6 +135,8 @@ impl<P: Primitives> AcquireProgress<P> {
                     .ok_or_else(|| Failure::Invalid("a grant without a holder".into()))?;
                 let key = keys.holder(&held.owner, held.upgraded);
                 let changes = self.primitives.watch(key, Vec::new(), revision + 1).await?;
+                let request = held.holding.release_requested.clone();
+                self.pending = request.map(|request| (AcquireState::ReleaseRequested(request), revision));
                 self.state = State::Holding { held, changes };
                 AcquireState::Granted(grant)
             }

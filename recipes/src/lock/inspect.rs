@@ -7,10 +7,11 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Owner, Part, part};
-use super::reading::{Fresh, Reads, Seen, decode, policy_of};
+use super::reading::{Seen, policy_of};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
 
 /// Maximum number of holders in a summary.
@@ -55,6 +56,11 @@ pub async fn inspect<P: Primitives>(
             (holder.remaining_s, holder.ttl_s) = (left.remaining_s, left.granted_s);
         }
     }
+    for holder in &mut lock.revoked {
+        let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
+        holder.remaining_s =
+            super::revocation_wait_s(primitives, root, name, holder.token, Some(&owner)).await?;
+    }
     if let Some(delay) = &mut lock.delay {
         let left = primitives.time_to_live(seen.record.delay_lease).await?;
         delay.remaining_s = left.map_or(0, |left| left.remaining_s);
@@ -93,6 +99,12 @@ async fn of_record<P: Primitives>(
     if !record.line.is_empty() {
         let (from, to) = Keys::new(root, name).queue_from(&record.line);
         lock.waiter_count = count(primitives, from, to).await?;
+    }
+
+    if record.revocations > 0 {
+        let reads = Reads::default().range(Keys::new(root, name).all_revoked(), SUMMARY_HOLDERS_MAX as i64);
+        let barriers = reads.run(primitives, Fresh::Any).await?.take();
+        lock.revoked = barriers.iter().map(decode).collect::<Result<_, _>>()?;
     }
     Ok(lock)
 }
@@ -148,18 +160,22 @@ pub(super) fn holder(root: &Root, kv: &KeyValue) -> Result<LockHolder, Failure> 
         Some((_, Part::Holder { owner, .. })) => owner,
         _ => Owner::default(),
     };
-    Ok(LockHolder {
+    Ok(describe_holder(owner, kv.create_revision, holding))
+}
+
+pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) -> LockHolder {
+    LockHolder {
         session_id: owner.session,
         owner_id: owner.id,
         mode: holding.mode,
         permits: holding.permits,
-        token: kv.create_revision,
+        token,
         labels: holding.labels,
         since_unix_ms: holding.since_unix_ms,
         remaining_s: -1,
         ttl_s: -1,
         release_requested: holding.release_requested,
-    })
+    }
 }
 
 fn waiter(root: &Root, kv: &KeyValue) -> Result<LockWaiter, Failure> {

@@ -27,6 +27,7 @@ pub enum Part {
     Queued { number: String, owner: Owner },
     Place(Owner),
     Broken(Owner),
+    Revoked(Owner),
     Delay,
     Policy,
 }
@@ -65,6 +66,14 @@ impl<'a> Keys<'a> {
 
     pub fn broken(&self, owner: &Owner) -> Vec<u8> {
         self.of_owner("ended", owner)
+    }
+
+    pub fn revoked(&self, owner: &Owner) -> Vec<u8> {
+        self.of_owner("revoked", owner)
+    }
+
+    pub fn all_revoked(&self) -> (Vec<u8>, Vec<u8>) {
+        self.root.below(&[KIND, self.name, "revoked"])
     }
 
     pub fn queued(&self, number: &str, owner: &Owner) -> Vec<u8> {
@@ -113,6 +122,7 @@ pub fn part(root: &Root, key: &[u8]) -> Option<(String, Part)> {
         ["mark", session, id] => Part::Mark(owner(session, id)?),
         ["place", session, id] => Part::Place(owner(session, id)?),
         ["ended", session, id] => Part::Broken(owner(session, id)?),
+        ["revoked", session, id] => Part::Revoked(owner(session, id)?),
         ["queue", number, session, id] => {
             Part::Queued { number: number.to_owned(), owner: owner(session, id)? }
         }
@@ -148,6 +158,7 @@ mod tests {
             (keys.mark(&owner), Part::Mark(owner.clone())),
             (keys.place(&owner), Part::Place(owner.clone())),
             (keys.broken(&owner), Part::Broken(owner.clone())),
+            (keys.revoked(&owner), Part::Revoked(owner.clone())),
             (keys.queued(&number, &owner), queued),
         ] {
             assert_eq!(part(&root, &key), Some(("jobs/nightly".to_owned(), expected)));

@@ -1,32 +1,21 @@
 //! Ends a grant by its token, or gives up a place in the queue. The next waiter is granted the lock
 //! in the same revision.
 
-use tenure_proto::tenure::v1::{LockBroken, LockHolding, LockMode, LockSpec};
+use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
 
-use super::acquire::{Claim, QueuePlace, claim, grants_of};
+use super::claim::{Claim, QueuePlace, claim, grants_of, queue_entry};
 use super::keys::{Keys, Owner, Part, part};
 use super::plan::{Grant, Plan};
-use super::reading::{Entry, Fresh, Reads, Seen, decode};
-use super::reconcile::begin_delay;
-use super::step::{Ran, Step};
+use super::reading::{Entry, Seen};
 use super::wait::Waited;
 use super::{TRIES_MAX, crowded, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
-
-/// An operator's request to break another owner's grant.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct BreakRequest {
-    pub reason: String,
-    pub by: String,
-    /// Grant the lock to the next waiter at once, even though the former holder may not know of its
-    /// loss yet.
-    pub skip_delay: bool,
-    /// For display only.
-    pub unix_ms: i64,
-}
+use crate::step::{Ran, Step};
+use crate::tracking;
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
 /// had already ended. `owner` is needed to tell shared holders with equal tokens apart, and saves a
@@ -39,25 +28,21 @@ pub async fn release<P: Primitives>(
     owner: Option<&Owner>,
     unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
-    check::name("lock", name)?;
-    let call = Call { primitives, root, name, token, owner, unix_ms };
-    call.end(None).await
+    release_tracked(primitives, root, name, token, owner, 0, unix_ms).await
 }
 
-/// Ends another owner's grant with this token, like [`release`].
-pub async fn break_grant<P: Primitives>(
+/// Like [`release`]. The holder of a tracked grant is notified unless the call has its id.
+pub async fn release_tracked<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     token: i64,
     owner: Option<&Owner>,
-    broke: &BreakRequest,
+    acquisition_id: i64,
+    unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
     check::name("lock", name)?;
-    check::note(&broke.reason)?;
-    check::optional_id("breaker's", &broke.by)?;
-    let call = Call { primitives, root, name, token, owner, unix_ms: broke.unix_ms };
-    call.end(Some(broke)).await
+    Call { primitives, root, name, token, owner, acquisition_id, unix_ms }.end().await
 }
 
 /// Ends an acquisition in any state. Returns whether there was one.
@@ -80,12 +65,34 @@ pub async fn leave<P: Primitives>(
                     let token = held.first().map_or(0, |held| held.token);
                     release(primitives, root, name, token, Some(owner), unix_ms).await?;
                 }
-                Claim::Waiting(place) => give_up(primitives, root, &place, attempt, unix_ms).await?,
+                Claim::Waiting(place) => {
+                    if announce_leaving(primitives, root, &place).await? {
+                        give_up(primitives, root, &place, attempt, unix_ms).await?;
+                    }
+                }
             }
             left = true;
         }
     }
     Ok(left)
+}
+
+/// Tells calls that wait for this place not to join the queue again, as they do after [`abandon`].
+/// Returns false if the place must be read again.
+async fn announce_leaving<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    place: &QueuePlace,
+) -> Result<bool, Failure> {
+    let Some(entry) = queue_entry(primitives, root, place).await? else { return Ok(false) };
+    if entry.queued.leaving {
+        return Ok(true);
+    }
+
+    let mut step = Step::default();
+    step.created(entry.key.clone(), entry.created);
+    step.rewrite(entry.key, &LockQueued { leaving: true, ..entry.queued });
+    Ok(matches!(step.run(primitives).await?, Ran::Done(_)))
 }
 
 /// Gives up the place of a caller that disconnected. A grant that was made meanwhile stays, because
@@ -117,17 +124,16 @@ struct Call<'a, P> {
     name: &'a str,
     token: i64,
     owner: Option<&'a Owner>,
+    acquisition_id: i64,
     unix_ms: i64,
 }
 
 impl<P: Primitives> Call<'_, P> {
-    async fn end(&self, broke: Option<&BreakRequest>) -> Result<Option<i64>, Error> {
+    async fn end(&self) -> Result<Option<i64>, Error> {
         let (mut fresh, mut perhaps) = (Fresh::Any, false);
         for _ in 0..TRIES_MAX {
             let (seen, revision) = Seen::read(self.primitives, &self.keys(), fresh).await?;
-            let Some(held) =
-                self.find(&seen, fresh == Fresh::Any && broke.is_none(), Fresh::Since(revision)).await?
-            else {
+            let Some(held) = self.find(&seen, fresh == Fresh::Any, Fresh::Since(revision)).await? else {
                 if fresh == Fresh::Any {
                     fresh = Fresh::Now;
                     continue;
@@ -135,7 +141,7 @@ impl<P: Primitives> Call<'_, P> {
                 // If a response was lost, that transaction most likely ended the grant.
                 return Ok(perhaps.then_some(revision));
             };
-            let (step, more) = self.plan(seen, &held, broke, Fresh::Since(revision)).await?;
+            let (step, more) = self.plan(seen, &held, Fresh::Since(revision)).await?;
             match step.run(self.primitives).await {
                 Ok(Ran::Done(revision)) => {
                     if more {
@@ -145,7 +151,7 @@ impl<P: Primitives> Call<'_, P> {
                 }
                 Ok(Ran::Overtaken) => {}
                 Ok(Ran::Unknown) => perhaps = true,
-                // A session involved has just ended: a waiter's, or that of the grant to break.
+                // The session of the holder or of a waiter has just ended.
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
             }
@@ -155,26 +161,14 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     /// Builds the transaction, and returns whether more waiters can be granted the lock after it.
-    async fn plan(
-        &self,
-        seen: Seen,
-        held: &Grant,
-        broke: Option<&BreakRequest>,
-        fresh: Fresh,
-    ) -> Result<(Step, bool), Failure> {
-        let cause = seen.written;
+    async fn plan(&self, seen: Seen, held: &Grant, fresh: Fresh) -> Result<(Step, bool), Failure> {
         let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
         plan.take_in(self.name, seen, fresh).await?;
         plan.release(self.name, held);
-        if let Some(broke) = broke {
-            let (token, reason, by) = (held.token, broke.reason.clone(), broke.by.clone());
-            let broken = LockBroken { token, reason, by, unix_ms: broke.unix_ms };
-            plan.step().put(self.keys().broken(&held.owner), &broken, held.owner.session);
-            if held.holding.delay_s > 0 && !broke.skip_delay {
-                begin_delay(self.primitives, &mut plan, self.name, &self.keys(), held.holding.delay_s, cause)
-                    .await?;
-            }
+        if held.holding.acquisition_id != 0 && held.holding.acquisition_id != self.acquisition_id {
+            tracking::notify(plan.step(), self.root, held.owner.session);
         }
+
         plan.promote(self.name).await?;
         let more = plan.record(self.name).more;
         Ok((plan.finish(), more))
@@ -190,7 +184,11 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(None);
             }
             if trust {
-                let holding = LockHolding { mode: LockMode::Exclusive.into(), ..LockHolding::default() };
+                let holding = LockHolding {
+                    mode: LockMode::Exclusive.into(),
+                    acquisition_id: id.acquisition_id,
+                    ..LockHolding::default()
+                };
                 return Ok(Some(Grant { owner, upgraded: id.upgraded, token: self.token, holding }));
             }
             let key = keys.holder(&owner, id.upgraded);
@@ -264,8 +262,8 @@ pub(super) async fn find<P: Primitives>(
     Ok(holders)
 }
 
-/// Removes the owner from all its queues in one transaction. Callers must read the state again,
-/// whatever the result.
+/// Removes the owner from all its queues and completes what that makes due. Callers must read the
+/// state again, whatever the result.
 async fn give_up<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -273,6 +271,22 @@ async fn give_up<P: Primitives>(
     attempt: usize,
     unix_ms: i64,
 ) -> Result<(), Failure> {
+    if remove_place(primitives, root, place, attempt, unix_ms).await? {
+        for spec in &place.locks {
+            reconcile(primitives, root, &spec.name, unix_ms).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the owner from all its queues in one transaction. Returns whether that certainly succeeded.
+pub(super) async fn remove_place<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    place: &QueuePlace,
+    attempt: usize,
+    unix_ms: i64,
+) -> Result<bool, Failure> {
     /// In a fast-moving queue the waiters before this one disappear between read and transaction.
     /// After this many attempts the place is given up without comparing them, and the queue is
     /// checked for a waiter whose turn has come.
@@ -286,7 +300,7 @@ async fn give_up<P: Primitives>(
     for spec in &place.locks {
         let key = Keys::new(root, &spec.name).queued(&place.number, &place.owner);
         let mut found = Reads::default().key(key).run(primitives, fresh).await?;
-        let Some(kv) = found.take_one() else { return Ok(()) };
+        let Some(kv) = found.take_one() else { return Ok(false) };
         plan.leave(&spec.name, &Entry::of(root, &kv)?);
         match plan.head(&spec.name) {
             Some(head) if head.owner != place.owner => {
@@ -301,13 +315,8 @@ async fn give_up<P: Primitives>(
         plan.promote(name).await?;
     }
     match plan.finish().run(primitives).await {
-        Ok(Ran::Done(_)) => {
-            for spec in &place.locks {
-                reconcile(primitives, root, &spec.name, unix_ms).await?;
-            }
-            Ok(())
-        }
-        Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => Ok(()),
+        Ok(Ran::Done(_)) => Ok(true),
+        Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => Ok(false),
         Err(failure) => Err(failure),
     }
 }

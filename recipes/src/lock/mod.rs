@@ -13,6 +13,7 @@
 //! measures time: callers decide how long they wait.
 
 mod acquire;
+mod claim;
 mod convert;
 mod follow;
 mod inspect;
@@ -24,23 +25,26 @@ mod policy;
 mod reading;
 mod reconcile;
 pub mod request;
-mod step;
+mod revoke;
 mod token;
 mod wait;
 mod watching;
 
-pub use acquire::{Acquired, QueuePlace, acquire};
+pub use acquire::{Acquired, acquire};
+pub use claim::QueuePlace;
 pub use convert::{Converted, convert};
 pub use follow::{AcquireProgress, AcquireState, follow};
 pub use inspect::{Inspected, ahead, inspect, summary};
 pub use keys::Owner;
-pub use leave::{BreakRequest, abandon, break_grant, leave, release};
+pub use leave::{abandon, leave, release, release_tracked};
 pub use overview::{Overview, list};
 pub use policy::{policy, set_policy};
 pub use reconcile::reconcile;
 pub use request::LockRequest;
+pub(crate) use revoke::revoke_killed;
+pub use revoke::{BreakRequest, break_grant, revocation_wait_s};
 pub use token::{Checked, Floor, check, floor, holder, request_release};
-pub use wait::{Waited, wait};
+pub use wait::{Waited, wait, wait_unless_left};
 pub use watching::{LockUpdate, LocksWatch, watch};
 
 /// Maximum number of attempts of one call. Each failed attempt means that another client's

@@ -10,9 +10,9 @@ use tenure_proto::tenure::v1::{LockHolder, LockRecord, LockSummary};
 
 use super::inspect::{SUMMARY_HOLDERS_MAX, brief, holder, summary};
 use super::keys::{KIND, Owner, Part, part};
-use super::reading::{Fresh, Reads, decode};
 use crate::key::Root;
 use crate::primitives::{Change, Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 
 /// Maximum number of locks per page.
 pub const PAGE_MAX: i64 = 1_000;
@@ -30,6 +30,7 @@ pub struct Overview {
 struct Lock {
     record: Option<LockRecord>,
     holders: BTreeMap<(Owner, bool), LockHolder>,
+    revoked: BTreeMap<Owner, LockHolder>,
     waiters: BTreeSet<Vec<u8>>,
 }
 
@@ -126,18 +127,23 @@ impl Overview {
         let mut holders: Vec<&LockHolder> = lock.holders.values().collect();
         holders.sort_by_key(|holder| holder.token);
         summary.holders = holders.into_iter().take(SUMMARY_HOLDERS_MAX).cloned().collect();
+        summary.revoked = lock.revoked.values().take(SUMMARY_HOLDERS_MAX).cloned().collect();
         summary
     }
 
     fn put(&mut self, root: &Root, kv: &KeyValue) -> Result<Option<String>, Failure> {
         let Some((name, part)) = part(root, &kv.key) else { return Ok(None) };
-        let shows = matches!(part, Part::State | Part::Holder { .. } | Part::Queued { .. });
+        let shows =
+            matches!(part, Part::State | Part::Holder { .. } | Part::Revoked(_) | Part::Queued { .. });
         if !shows {
             return Ok(None);
         }
         let lock = self.locks.entry(name.clone()).or_default();
         match part {
             Part::State => lock.record = Some(decode(kv)?),
+            Part::Revoked(owner) => {
+                lock.revoked.insert(owner, decode(kv)?);
+            }
             Part::Holder { owner, upgraded } => {
                 lock.holders.insert((owner, upgraded), holder(root, kv)?);
             }
@@ -154,6 +160,9 @@ impl Overview {
         let lock = self.locks.get_mut(&name)?;
         match part {
             Part::State => lock.record = None,
+            Part::Revoked(owner) => {
+                lock.revoked.remove(&owner);
+            }
             Part::Holder { owner, upgraded } => {
                 lock.holders.remove(&(owner, upgraded));
             }

@@ -27,11 +27,13 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Owner};
-use super::reading::{Entry, Fresh, Seen, waiting};
-use super::request::admits;
-use super::step::Step;
+use super::reading::{Entry, Seen, waiting};
+use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::Fresh;
+use crate::step::Step;
+use crate::tracking;
 
 /// Maximum number of grants from one queue per transaction; later ones are left to the next.
 const GRANTS_MAX: usize = 16;
@@ -122,11 +124,15 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
     /// Ends the grant with the holder's token.
     pub fn release(&mut self, name: &str, held: &Grant) {
-        let keys = Keys::new(self.root, name);
-        let holder = keys.holder(&held.owner, held.upgraded);
+        self.delete_holder_key(name, held);
+        self.forget(name, &held.owner, held.holding.mode(), held.holding.permits);
+    }
+
+    /// Invalidates a grant's guard. The holder is still counted in the record.
+    pub fn delete_holder_key(&mut self, name: &str, held: &Grant) {
+        let holder = Keys::new(self.root, name).holder(&held.owner, held.upgraded);
         self.step.created(holder.clone(), held.token);
         self.step.delete(holder);
-        self.forget(name, &held.owner, held.holding.mode(), held.holding.permits);
     }
 
     /// Removes a holder from the record, whose key is gone or is being deleted.
@@ -174,7 +180,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         match holding.mode() {
             LockMode::Exclusive => {
                 let (session, owner) = (owner.session, owner.id.clone());
-                record.exclusive = Some(LockHolderId { session, owner, upgraded });
+                record.exclusive =
+                    Some(LockHolderId { session, owner, upgraded, acquisition_id: holding.acquisition_id });
                 record.delay_s = holding.delay_s;
             }
             LockMode::Shared => {}
@@ -216,6 +223,9 @@ impl<'a, P: Primitives> Plan<'a, P> {
                     break;
                 }
                 if !self.may_be_granted(&name, &entry).await? {
+                    // A waiter that can never be served is left to `reconcile`, which removes it.
+                    let record = self.record(&name);
+                    record.more |= exceeds_capacity(&name, record, &entry.queued.locks);
                     self.stands(&entry);
                     self.work(&name).blocked = Some(entry);
                     break;
@@ -331,8 +341,16 @@ impl<'a, P: Primitives> Plan<'a, P> {
         debug_assert!(own.owner == entry.owner, "only who is first is granted a lock");
         self.take_out(name, &own);
         self.pass(name);
-        let LockQueued { delay_s, labels, .. } = entry.queued.clone();
-        let terms = LockHolding { delay_s, labels, since_unix_ms: self.unix_ms, ..LockHolding::default() };
+        let LockQueued { delay_s, labels, acquisition_id, locks, .. } = entry.queued.clone();
+        let lock_count = if acquisition_id == 0 { 0 } else { locks.len() as u32 };
+        let terms = LockHolding {
+            delay_s,
+            labels,
+            since_unix_ms: self.unix_ms,
+            acquisition_id,
+            lock_count,
+            ..LockHolding::default()
+        };
         self.hold(name, &entry.owner, spec, &terms, false);
     }
 
@@ -340,6 +358,9 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.step.created(entry.key.clone(), entry.created);
         self.step.delete(entry.key.clone());
         self.step.delete(Keys::new(self.root, name).place(&entry.owner));
+        if entry.queued.notify {
+            tracking::notify(&mut self.step, self.root, entry.owner.session);
+        }
     }
 
     fn pass(&mut self, name: &str) {

@@ -1,17 +1,19 @@
 //! A lock's policy, set by an operator. It applies to later acquisitions; the number of permits
-//! also to current waiters.
+//! also to current waiters. Those that want more than there are leave the queue.
 
 use tenure_proto::tenure::v1::{LockMode, LockPolicy};
 
 use super::keys::Keys;
 use super::plan::Plan;
-use super::reading::{Fresh, Reads, policy_of};
-use super::step::{Ran, Step};
+use super::reading::{Seen, policy_of};
+use super::reconcile::{evict_oversized, reconcile};
 use super::{TRIES_MAX, crowded, request};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads};
 use crate::refusal::Error;
+use crate::step::{Ran, Step};
 
 /// Returns the policy and the revision of the answer. Without a policy, all fields are zero.
 pub async fn policy<P: Primitives>(
@@ -35,17 +37,31 @@ pub async fn set_policy<P: Primitives>(
     request::policy(policy)?;
     for _ in 0..TRIES_MAX {
         let mut plan = Plan::new(primitives, root, 0);
-        let record = plan.look(name, Fresh::Now).await?;
-        if policy.capacity > 0 && record.capacity > 0 {
+        let keys = Keys::new(root, name);
+        let (seen, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+        let resizes = policy.capacity > 0 && seen.written != 0;
+        if policy.capacity > 0 {
+            plan.step().unchanged(keys.state(), seen.written);
+        }
+
+        let record = plan.take_in(name, seen, Fresh::Since(revision)).await?;
+        if resizes {
             record.capacity = policy.capacity;
         }
         // With more permits, some waiters may proceed.
         if record.mode() == LockMode::Permits {
             plan.promote(name).await?;
         }
+
         write(plan.step(), root, name, policy);
         match plan.finish().run(primitives).await {
-            Ok(Ran::Done(revision)) => return Ok(revision),
+            Ok(Ran::Done(revision)) => {
+                if resizes {
+                    evict_oversized(primitives, root, name, request::QUEUE_MAX.into(), 0).await?;
+                    reconcile(primitives, root, name, 0).await?;
+                }
+                return Ok(revision);
+            }
             Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => {}
             Err(failure) => return Err(failure.into()),
         }

@@ -3,20 +3,21 @@
 
 use std::collections::BTreeMap;
 
-use tenure_proto::tenure::v1::{LockMark, LockMode, LockRecord, ended};
+use tenure_proto::tenure::v1::{LockMark, LockMode, LockRecord};
 
+use super::claim::QueuePlace;
 use super::keys::{Keys, Owner, Part, part};
+use super::leave::remove_place;
 use super::plan::Plan;
-use super::reading::{Fresh, Reads, Seen, decode};
-use super::step::{Ran, Step};
+use super::reading::{Entry, Seen, waiting};
+use super::request::exceeds_capacity;
 use super::{TRIES_MAX, crowded};
-use crate::key::Root;
+use crate::key::{Root, derived_lease};
 use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 use crate::session;
-
-/// Base for the lease ids of lock delays, combined with the revision that the delay follows.
-/// Concurrent helpers therefore use the same lease.
-const DELAY_LEASES: i64 = 0x6c6f_636b << 32;
+use crate::step::{Ran, Step};
+use crate::tracking::revocation::remaining_s;
 
 /// A holder whose key has disappeared without a release.
 struct LostHolder {
@@ -49,6 +50,10 @@ pub(super) async fn reconcile_once<P: Primitives>(
         if seen.written == 0 {
             return Ok(helped);
         }
+        if seen.record.more && evict_oversized(primitives, root, name, 1, unix_ms).await? {
+            helped = true;
+            continue;
+        }
         let step = due(primitives, root, name, unix_ms, seen, Fresh::Since(revision)).await?;
         if step.changes_nothing() {
             return Ok(helped);
@@ -66,8 +71,32 @@ pub(super) async fn reconcile_once<P: Primitives>(
     Err(crowded(name))
 }
 
+/// Removes waiters that want more permits than the lock has, among the first `limit`. Returns
+/// whether there were any.
+pub(super) async fn evict_oversized<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    limit: i64,
+    unix_ms: i64,
+) -> Result<bool, Failure> {
+    let keys = Keys::new(root, name);
+    let (seen, revision) = Seen::read(primitives, &keys, Fresh::Any).await?;
+
+    let mut evicted = false;
+    for kv in waiting(primitives, &keys, &seen.record.line, limit, Fresh::Since(revision)).await? {
+        let Entry { owner, number, queued, .. } = Entry::of(root, &kv)?;
+        if exceeds_capacity(name, &seen.record, &queued.locks) {
+            let place = QueuePlace { owner, locks: queued.locks, number, revision };
+            remove_place(primitives, root, &place, 0, unix_ms).await?;
+            evicted = true;
+        }
+    }
+    Ok(evicted)
+}
+
 /// Returns whether a transition may be due: the holder is gone, the delay is over, or only waiters
-/// are left. Reads at most one key.
+/// are left. Reads at most two keys.
 pub(super) async fn overdue<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -76,13 +105,16 @@ pub(super) async fn overdue<P: Primitives>(
     fresh: Fresh,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
-    let key = match &record.exclusive {
-        Some(id) => keys.holder(&Owner { session: id.session, id: id.owner.clone() }, id.upgraded),
-        None if record.delay_lease != 0 => keys.delay(),
+    let reads = match &record.exclusive {
+        Some(id) => {
+            let owner = Owner { session: id.session, id: id.owner.clone() };
+            let holder = Reads::default().key(keys.holder(&owner, id.upgraded));
+            if record.revocations > 0 { holder.key(keys.revoked(&owner)) } else { holder }
+        }
+        None if record.delay_lease != 0 => Reads::default().key(keys.delay()),
         None => return Ok(record.more || record.holders == 0),
     };
-    let mut found = Reads::default().key(key).run(primitives, fresh).await?;
-    Ok(found.take_one().is_none())
+    Ok(reads.run(primitives, fresh).await?.ranges.iter().all(Vec::is_empty))
 }
 
 async fn due<P: Primitives>(
@@ -98,8 +130,7 @@ async fn due<P: Primitives>(
     let mut delay_s = 0;
     for one in lost.iter().filter(|one| one.mark.delay_s > 0) {
         let ended = session::ended(primitives, root, one.owner.session).await?;
-        // Closing a session counts as a release.
-        if ended.is_none_or(|ended| ended.how() != ended::How::Closed) {
+        if !ended.as_ref().is_some_and(session::waives_delay) {
             delay_s = delay_s.max(one.mark.delay_s);
         }
     }
@@ -120,7 +151,7 @@ async fn due<P: Primitives>(
     Ok(plan.finish())
 }
 
-/// Starts a lock delay. `cause` is the revision that it follows.
+/// Starts a lock delay, unless a longer one is in progress. `cause` is the revision that it follows.
 pub(super) async fn begin_delay<P: Primitives>(
     primitives: &P,
     plan: &mut Plan<'_, P>,
@@ -129,7 +160,13 @@ pub(super) async fn begin_delay<P: Primitives>(
     delay_s: i64,
     cause: i64,
 ) -> Result<(), Failure> {
-    let lease = DELAY_LEASES ^ cause;
+    let running = plan.record(name).delay_lease;
+    if running != 0 && remaining_s(primitives, running).await?.is_some_and(|left_s| left_s > delay_s) {
+        return Ok(());
+    }
+
+    // Concurrent helpers share the lease only if they agree on its length.
+    let lease = derived_lease(&[&keys.delay(), &cause.to_be_bytes(), &delay_s.to_be_bytes()]);
     match primitives.grant(lease, delay_s).await {
         Ok(_) | Err(Failure::Unknown(_)) => {}
         // Another helper created the lease. Renewing it can extend the delay, never shorten it.
@@ -152,7 +189,7 @@ async fn is_delay_over<P: Primitives>(
     Ok(found.take_one().is_none())
 }
 
-/// Returns the recorded holders whose keys are gone.
+/// Returns the recorded holders that have neither a holder key nor a barrier.
 async fn lost<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -177,6 +214,7 @@ async fn lost<P: Primitives>(
     let keys = Keys::new(root, name);
     let reads =
         Reads::default().range(keys.marks(), 0).range(keys.holders(false), 0).range(keys.holders(true), 0);
+    let reads = if record.revocations > 0 { reads.range(keys.all_revoked(), 0) } else { reads };
     let mut found = reads.run(primitives, fresh).await?;
     let mut marks: BTreeMap<Owner, LockMark> = BTreeMap::new();
     for kv in found.take() {
@@ -184,8 +222,8 @@ async fn lost<P: Primitives>(
             marks.insert(owner, decode(&kv)?);
         }
     }
-    for kv in found.take().into_iter().chain(found.take()) {
-        if let Some((_, Part::Holder { owner, .. })) = part(root, &kv.key) {
+    for kv in found.ranges.into_iter().flatten() {
+        if let Some((_, Part::Holder { owner, .. } | Part::Revoked(owner))) = part(root, &kv.key) {
             marks.remove(&owner);
         }
     }

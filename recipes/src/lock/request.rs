@@ -27,6 +27,10 @@ pub struct LockRequest {
     pub labels: BTreeMap<String, String>,
     /// For display only.
     pub unix_ms: i64,
+    /// 0: untracked.
+    pub acquisition_id: i64,
+    /// Notify the session when a tracked request leaves the queue.
+    pub notify: bool,
 }
 
 impl LockRequest {
@@ -134,12 +138,14 @@ pub fn admits(record: &LockRecord, spec: &LockSpec) -> bool {
         LockMode::Shared => record.holders == 0 || record.mode() == LockMode::Shared,
         LockMode::Permits => {
             let capacity = if record.capacity > 0 { record.capacity } else { spec.capacity };
-            // If the capacity was reduced after the request, all permits are enough; otherwise it
-            // would wait for ever.
-            let wanted = spec.permits.min(capacity);
-            record.holders == 0
-                || record.mode() == LockMode::Permits
-                    && wanted <= capacity.saturating_sub(record.permits_used)
+            (record.holders == 0 || record.mode() == LockMode::Permits)
+                && spec.permits <= capacity.saturating_sub(record.permits_used)
         }
     }
+}
+
+/// Returns whether a waiter wants more permits of the named lock than it has, because the capacity
+/// was reduced.
+pub(super) fn exceeds_capacity(name: &str, record: &LockRecord, locks: &[LockSpec]) -> bool {
+    record.capacity > 0 && locks.iter().any(|spec| spec.name == name && spec.permits > record.capacity)
 }

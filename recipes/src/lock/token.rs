@@ -6,13 +6,15 @@ use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 
 use super::keys::{Keys, Owner};
 use super::leave::{find, find_by_token};
-use super::reading::{Fresh, Reads, Seen, decode};
-use super::step::{Ran, Step};
+use super::reading::Seen;
 use super::{TRIES_MAX, crowded};
 use crate::check as checked;
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
+use crate::step::{Ran, Step};
+use crate::tracking;
 
 /// Result of checking a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,6 +142,9 @@ pub async fn request_release<P: Primitives>(
         // Fails if the holder converts its grant at the same time.
         step.unchanged(key.clone(), kv.mod_revision);
         step.rewrite(key, &holding);
+        if holding.acquisition_id != 0 {
+            tracking::notify(&mut step, root, held.owner.session);
+        }
         if let Ran::Done(_) = step.run(primitives).await? {
             return Ok(true);
         }

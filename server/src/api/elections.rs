@@ -93,6 +93,7 @@ impl ElectionsApi for ElectionsService {
         let author = identity::author(&request)?;
         let (name, session) = (&request.get_ref().name, request.get_ref().session_id);
         let elections = self.for_session(&author, name, session).await?;
+        self.here.admit_acquisition(request.get_ref().acquisition_id).await.map_err(reason::failed)?;
         let answer = elections.stand(request.get_ref()).await.map_err(reason::of)?;
         Ok(Response::new(StandResponse { header: self.header(answer.header), ..answer }))
     }
@@ -215,8 +216,12 @@ impl ElectionsApi for ElectionsService {
         let demands_leader = caller::requires_leader(request.metadata());
         let author = identity::author(&request)?;
         let request = request.into_inner();
+        if request.withdraw_on_disconnect && request.acquisition_id != 0 {
+            return Err(reason::invalid("withdraw_on_disconnect cannot be combined with acquisition_id"));
+        }
         let elections = self.for_session(&author, &request.name, request.session_id).await?;
         let claims = claims::to_write(ELECTION, &request.name);
+        self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
         let candidacy = match request.withdraw_on_disconnect {
             true => Candidacy::begin_apart(elections.into_owned(), self.elections.clone(), request).await,
             false => Candidacy::begin(&elections, &request).await,
@@ -279,7 +284,11 @@ impl ElectionsApi for ElectionsService {
         caller::admit(request.metadata(), &self.headers)?;
         let demands_leader = caller::requires_leader(request.metadata());
         let author = identity::author(&request)?;
-        let claims = claims::to_write(ELECTION, &request.get_ref().name);
+        // Skipping the wait lets two leaders overlap, which only an administrator may choose.
+        let claims = match request.get_ref().skip_delay {
+            true => claims::to_administer(),
+            false => claims::to_write(ELECTION, &request.get_ref().name),
+        };
         let elections = self.on_behalf(&author, claims).await?;
         let following = elections.transfer(request.get_ref()).await.map_err(reason::of)?;
         let headers = self.headers.clone();

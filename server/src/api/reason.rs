@@ -51,6 +51,7 @@ pub fn refused(refusal: Refusal) -> Status {
         | Reason::CapacityMismatch
         | Reason::PolicyConflict
         | Reason::WrongMode
+        | Reason::AcquisitionEnded
         | Reason::IdentityConflict => Code::FailedPrecondition,
         Reason::AlreadyRegistered => Code::AlreadyExists,
         Reason::NameInvalid

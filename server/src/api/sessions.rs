@@ -1,13 +1,17 @@
 //! The `tenure.v1.Sessions` service.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{self, FuturesUnordered, StreamExt};
+use futures::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use tenure_grpc::tenure_v1::sessions_server::Sessions;
 use tenure_proto::etcdserverpb::ResponseHeader;
-use tenure_proto::internal::Author;
+use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::*;
+use tenure_recipes::acquisitions::{self, Reports};
+use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Error, Failure, Root, election, session};
 use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
@@ -23,6 +27,10 @@ const BEATS_MAX: usize = 10_000;
 const SLOW_AT_ONCE: usize = 64;
 /// Default number of sessions per page of a listing.
 const PAGE: i64 = 100;
+/// Maximum number of sessions of one request whose reports are read concurrently.
+const REPORTS_AT_ONCE: usize = 256;
+/// Maximum time between two messages of a `Follow` stream.
+const HEARTBEAT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct SessionService {
@@ -50,7 +58,13 @@ impl Sessions for SessionService {
             self.check(&author, &[session.id]).await?;
         }
         let header = Some(self.headers.at(Revision(revision)));
-        Ok(Response::new(OpenSessionResponse { header, session: Some(session), existed }))
+        let tracks_acquisitions = self.here.tracks_acquisitions();
+        Ok(Response::new(OpenSessionResponse {
+            header,
+            session: Some(session),
+            existed,
+            tracks_acquisitions,
+        }))
     }
 
     type KeepAliveStream = caller::Answers<BeatResponse>;
@@ -86,9 +100,52 @@ impl Sessions for SessionService {
         let author = identity::author(&request)?;
         let (mut answer, slow) = self.renew(&author, request.get_ref()).await?;
         if !slow.is_empty() {
-            answer.beats.extend(self.renew_slowly(slow).await?.beats);
+            answer.beats.extend(self.renew_slowly(slow, request.get_ref().report).await?.beats);
         }
         Ok(Response::new(answer))
+    }
+
+    type FollowStream = caller::Answers<FollowSessionResponse>;
+
+    async fn follow(
+        &self,
+        request: Request<FollowSessionRequest>,
+    ) -> Result<Response<Self::FollowStream>, Status> {
+        caller::admit(request.metadata(), &self.headers)?;
+        let author = identity::author(&request)?;
+        let session = request.into_inner().session;
+        // A member that does not know the session yet would admit any user.
+        self.here.permits().catch_up().await.map_err(status::of)?;
+        self.check(&author, &[session]).await?;
+
+        let reports = acquisitions::follow(&self.here, &Root::server(), session);
+        let responses = stream::unfold(Some((self.clone(), reports)), move |state| async move {
+            let (service, mut reports) = state?;
+            let response = service.next_report(session, &mut reports).await.map_err(reason::failed);
+            let continues = response.as_ref().is_ok_and(|response| response.ended.is_none());
+            Some((response, continues.then_some((service, reports))))
+        });
+        let claims = claims::with_session(Claims::default(), session);
+        Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, responses)))
+    }
+
+    async fn end_acquisitions(
+        &self,
+        request: Request<EndAcquisitionsRequest>,
+    ) -> Result<Response<EndAcquisitionsResponse>, Status> {
+        caller::admit(request.metadata(), &self.headers)?;
+        let author = identity::author(&request)?;
+        let EndAcquisitionsRequest { session, acquisition_ids } = request.into_inner();
+        self.check_may_acknowledge(&author, session).await?;
+        let any_id = acquisition_ids.first().copied().unwrap_or(0);
+        self.here.admit_acquisition(any_id).await.map_err(reason::failed)?;
+
+        let store =
+            claims::on_behalf(&self.here, &author, claims::with_session(Claims::default(), session)).await?;
+        let ended =
+            acquisitions::end(&*store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
+        ended.map_err(reason::of)?;
+        Ok(Response::new(EndAcquisitionsResponse { header: self.header() }))
     }
 
     async fn close(
@@ -98,9 +155,11 @@ impl Sessions for SessionService {
         caller::admit(request.metadata(), &self.headers)?;
         let author = identity::author(&request)?;
         let id = request.into_inner().session;
-        self.check(&author, &[id]).await?;
+        self.check_may_acknowledge(&author, id).await?;
+
         self.resign(id).await.map_err(reason::of)?;
         let (unused, now) = (self.here.unused_lease(), self.here.unix_ms());
+        acquisitions::acknowledge_all(&self.here, &Root::server(), id, now).await.map_err(reason::of)?;
         let closed = session::close(&self.here, &Root::server(), unused, id, now).await;
         let closed = closed.map_err(reason::of)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
@@ -141,11 +200,15 @@ impl Sessions for SessionService {
         caller::admit(request.metadata(), &self.headers)?;
         let author = identity::author(&request)?;
         let here = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
-        let KillSessionRequest { session, reason: why, by } = request.into_inner();
-        let word = Ended { session, reason: why, by, unix_ms: self.here.unix_ms(), ..Ended::default() };
-        let killed = session::kill(&*here, &Root::server(), self.here.unused_lease(), &word).await;
+        let KillSessionRequest { session, reason: why, by, skip_delay } = request.into_inner();
+        let word =
+            Ended { session, reason: why, by, skip_delay, unix_ms: self.here.unix_ms(), ..Ended::default() };
+        let killed = acquisitions::kill(&*here, &Root::server(), self.here.unused_lease(), &word).await;
         let killed = killed.map_err(reason::of)?;
-        Ok(Response::new(KillSessionResponse { header: self.header(), killed }))
+
+        let max_wait_s = revocation::session_wait_s(&self.here, &Root::server(), session).await;
+        let max_wait_s = max_wait_s.map_err(reason::failed)?;
+        Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
     }
 }
 
@@ -157,6 +220,34 @@ impl SessionService {
             sessions.iter().try_for_each(|id| access.renew(LeaseId(*id), machine.leases()))
         };
         self.here.permits().check(author, usable).await.map_err(status::of)
+    }
+
+    /// Checks that the caller may use the session and the names of its revoked grants. A killed
+    /// session has no owner on record, so the names alone decide then.
+    async fn check_may_acknowledge(&self, author: &Author, session: i64) -> Result<(), Status> {
+        let mut needed = claims::with_session(Claims::default(), session);
+        if self.here.permits().is_enabled() {
+            let barriers = acquisitions::barriers(&self.here, &Root::server(), session).await;
+            let barriers = barriers.map_err(reason::failed)?;
+            needed.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
+        }
+        self.here.permits().claims(author, &needed).await.map_err(status::of)
+    }
+
+    /// Returns the next message of a `Follow` stream.
+    async fn next_report(
+        &self,
+        session: i64,
+        reports: &mut Reports<LocalStore>,
+    ) -> Result<FollowSessionResponse, Failure> {
+        let Ok(changed) = tokio::time::timeout(HEARTBEAT, reports.changed()).await else {
+            return Ok(FollowSessionResponse { header: self.header(), ..Default::default() });
+        };
+        changed?;
+
+        let report = reports.read().await?;
+        let ended = if report.is_none() { Some(self.ended(session).await) } else { None };
+        Ok(FollowSessionResponse { header: self.header(), report, ended })
     }
 
     fn header(&self) -> Option<ResponseHeader> {
@@ -184,26 +275,46 @@ impl SessionService {
             let text = format!("{} beats in one message are too many: {BEATS_MAX}", request.sessions.len());
             return Err(reason::invalid(text));
         }
+        // Each repetition would cost a whole report.
+        if request.report && request.sessions.iter().collect::<BTreeSet<_>>().len() < request.sessions.len() {
+            return Err(reason::invalid("a request for reports must not name a session twice"));
+        }
         self.check(author, &request.sessions).await?;
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();
         let Renewed { known, slow } = self.here.renew(&request.sessions).await.map_err(reason::failed)?;
-        Ok((BeatResponse { header, beats: self.beats(known).await }, slow))
+        Ok((self.respond(header, known, request.report).await?, slow))
     }
 
-    async fn renew_slowly(&self, sessions: Vec<LeaseId>) -> Result<BeatResponse, Status> {
+    async fn renew_slowly(&self, sessions: Vec<LeaseId>, with_reports: bool) -> Result<BeatResponse, Status> {
         let header = self.header();
         let ttls = self.here.renew_patiently(&sessions).await.map_err(reason::failed)?;
-        Ok(BeatResponse { header, beats: self.beats(sessions.into_iter().zip(ttls).collect()).await })
+        self.respond(header, sessions.into_iter().zip(ttls).collect(), with_reports).await
     }
 
-    async fn beats(&self, renewed: Vec<(LeaseId, i64)>) -> Vec<Beat> {
-        let mut beats = Vec::with_capacity(renewed.len());
-        for (id, ttl) in renewed {
-            let ended = if ttl == 0 { Some(self.ended(id.0).await) } else { None };
-            beats.push(Beat { session: id.0, ttl, ended });
+    async fn respond(
+        &self,
+        header: Option<ResponseHeader>,
+        renewed: Vec<(LeaseId, i64)>,
+        with_reports: bool,
+    ) -> Result<BeatResponse, Status> {
+        let beats = stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, with_reports));
+        let beats = beats.buffered(REPORTS_AT_ONCE).try_collect().await.map_err(reason::failed)?;
+        Ok(BeatResponse { header, beats, tracks_acquisitions: self.here.tracks_acquisitions() })
+    }
+
+    /// Describes a completed renewal. The report must be read after it: a revocation that the report
+    /// misses then waits for the renewed TTL.
+    async fn describe_renewal(&self, session: i64, ttl: i64, with_report: bool) -> Result<Beat, Failure> {
+        if ttl > 0 && !with_report {
+            return Ok(Beat { session, ttl, ..Beat::default() });
         }
-        beats
+        if ttl > 0
+            && let Some(report) = acquisitions::report(&self.here, &Root::server(), session).await?
+        {
+            return Ok(Beat { session, ttl, report: Some(report), ended: None });
+        }
+        Ok(Beat { session, ended: Some(self.ended(session).await), ..Beat::default() })
     }
 
     /// Returns why a session has ended. If that is unknown or cannot be read, reports it as
@@ -267,7 +378,8 @@ impl KeepAlives {
         let (answer, slow) = self.service.renew(&self.author, beat).await?;
         if !slow.is_empty() {
             let service = self.service.clone();
-            self.slow.push(Box::pin(async move { service.renew_slowly(slow).await }));
+            let with_reports = beat.report;
+            self.slow.push(Box::pin(async move { service.renew_slowly(slow, with_reports).await }));
         }
         Ok(answer)
     }

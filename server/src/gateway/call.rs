@@ -209,6 +209,8 @@ async fn lines(route: &Route, body: Body) -> Response<Body> {
     let body = stream::iter([first]).chain(rest).map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
     let mut response = Response::new(Body::new(StreamBody::new(Box::pin(body))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+    // By default, nginx holds lines back until its buffer is full.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 

@@ -10,6 +10,8 @@ pub fn type_of(key: &[u8]) -> Option<&'static str> {
     Some(match segments[..] {
         ["session" | "opened", _] => "tenure.v1.Session",
         ["ended", _] => "tenure.v1.Ended",
+        ["revoked", ..] => "tenure.v1.RevocationRecord",
+        ["lock", _, "revoked", ..] => "tenure.v1.LockHolder",
         ["lock", _, "state"] => "tenure.v1.LockRecord",
         ["lock", _, "holder" | "upgraded", ..] => "tenure.v1.LockHolding",
         ["lock", _, "mark", ..] | ["lock", _, "delay"] => "tenure.v1.LockMark",
@@ -20,6 +22,7 @@ pub fn type_of(key: &[u8]) -> Option<&'static str> {
         ["elections", _] => "tenure.v1.ElectionPolicy",
         ["election", _, "candidate", ..] | ["election", _, "term", "leader", _] => "tenure.v1.Candidate",
         ["election", _, "term", "now"] | ["election", _, "term", "past", _] => "tenure.v1.ElectionTerm",
+        ["election", _, "deposed", ..] => "tenure.v1.ElectionTerm",
         ["election", _, "handover"] => "tenure.v1.Handover",
         ["election", _, "transfer", _] => "tenure.v1.EndedTransfer",
         ["services", _] => "tenure.v1.ServicePolicy",

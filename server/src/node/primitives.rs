@@ -283,7 +283,7 @@ impl LocalStore {
     }
 
     /// Converts the error of an operation that can always be repeated, such as a read.
-    fn read_failure(&self, error: Error) -> Failure {
+    pub(super) fn read_failure(&self, error: Error) -> Failure {
         match error {
             Error::Refused(refusal) => self.refused(&refusal),
             Error::Unavailable(unavailable) => Failure::Unavailable(cause(unavailable).into()),

@@ -42,7 +42,8 @@ pub fn is_internal(key: &[u8]) -> bool {
 }
 
 /// Prefixes of the records of sessions, which belong to the session's owner alone.
-const SESSIONS: [&[u8]; 2] = [b"/_tenure/session/", b"/_tenure/opened/"];
+const SESSIONS: [&[u8]; 4] =
+    [b"/_tenure/session/", b"/_tenure/opened/", b"/_tenure/slot/", b"/_tenure/notice/"];
 
 /// Returns whether the key is a record of a session. All other internal keys on a session's lease
 /// belong to locks, elections and services too.

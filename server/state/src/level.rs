@@ -20,7 +20,7 @@ use crate::records::Fatal;
 use crate::stored;
 
 /// The highest level that this version can apply.
-pub const LATEST: u32 = 4;
+pub const LATEST: u32 = 5;
 
 /// Minimum level at which a proposal that reaches the log twice is applied only once: see
 /// [`crate::Machine::admit`].
@@ -41,6 +41,13 @@ pub const CHANGED_BY: u32 = 3;
 /// Minimum level at which instances can be registered as remote, and policies can have a check.
 /// Earlier versions drop both when they write such a record.
 pub const REMOTE_INSTANCES: u32 = 4;
+
+/// Minimum level at which acquisitions can be tracked. Earlier versions would grant a lock or start
+/// a term while a revoked holder is still working.
+pub const TRACKED_ACQUISITIONS: u32 = 5;
+
+/// Minimum level at which a log entry can raise the revision after a recovery.
+pub const REVISION_RAISE: u32 = 5;
 
 /// Returns an error if this version does not know the level. A member that applied its entries
 /// anyway would diverge from the others.

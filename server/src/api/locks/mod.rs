@@ -49,6 +49,8 @@ impl Locks for LocksService {
         let claims = claims::to_write_all(LOCK, order.iter().map(String::as_str));
         let claims = claims::with_session(claims, request.session_id);
         let here = claims::on_behalf(&self.here, &author, claims.clone()).await?;
+        self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
+
         let (wait, keep_place) = (wait(request.wait_ms)?, request.keep_place);
         let request = LockRequest {
             locks: request.locks,
@@ -56,51 +58,16 @@ impl Locks for LocksService {
             delay_s: request.delay_s,
             labels: request.labels,
             unix_ms: self.here.unix_ms(),
+            acquisition_id: request.acquisition_id,
+            notify: request.notify,
         };
-        let mut pending = PendingAcquire::new(&here, request, wait != Some(Duration::ZERO));
+        let mut pending = PendingAcquire::new(&here, request, wait != Some(Duration::ZERO), keep_place);
         let acquire = async { pending.acquire(wait).await.map_err(reason::of) };
-        let outcome = claims::while_permitted(&self.here, &author, &claims, acquire).await?;
-        let answer = match outcome {
-            Outcome::Granted { grants, revision } => self.granted(&order, grants, revision),
-            Outcome::Busy { obstacle, revision } => {
-                let obstacle = Some(self.summary(&obstacle).await?);
-                let header = self.header_at(revision);
-                AcquireLockResponse {
-                    header,
-                    outcome: AcquireOutcome::Busy.into(),
-                    obstacle,
-                    ..Default::default()
-                }
-            }
-            Outcome::TimedOut { place } if keep_place => {
-                pending.keep();
-                let name = &place.locks[0].name;
-                let ahead =
-                    lock::ahead(&self.here, &self.root, name, &place.number).await.map_err(reason::failed)?;
-                let (header, obstacle) = (self.header(), Some(self.summary(name).await?));
-                AcquireLockResponse {
-                    header,
-                    outcome: AcquireOutcome::Queued.into(),
-                    obstacle,
-                    ahead,
-                    ..Default::default()
-                }
-            }
-            Outcome::TimedOut { place } => match pending.give_up().await.map_err(reason::failed)? {
-                Waited::Granted { grants, revision } => self.granted(&order, grants, revision),
-                Waited::Gone { revision } => {
-                    let obstacle = Some(self.summary(&place.locks[0].name).await?);
-                    let header = self.header_at(revision);
-                    AcquireLockResponse {
-                        header,
-                        outcome: AcquireOutcome::TimedOut.into(),
-                        obstacle,
-                        ..Default::default()
-                    }
-                }
-            },
-        };
-        Ok(Response::new(answer))
+        let outcome = claims::while_permitted(&self.here, &author, &claims, acquire).await;
+
+        // A caller that has lost its permission loses its place too.
+        let outcome = outcome.inspect_err(|_| pending.keep_place = false)?;
+        Ok(Response::new(self.respond(&order, outcome, pending).await?))
     }
 
     async fn follow(
@@ -123,11 +90,13 @@ impl Locks for LocksService {
     ) -> Result<Response<ReleaseLockResponse>, Status> {
         caller::admit(request.metadata(), &self.headers)?;
         let author = identity::author(&request)?;
-        let ReleaseLockRequest { name, token, session_id, owner_id } = request.into_inner();
+        let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request.into_inner();
         let owner = self.owner(&name, token, session_id, owner_id).await?;
         let here = self.of_owner(&author, &name, owner.as_ref()).await?;
         let unix_ms = self.here.unix_ms();
-        let released = lock::release(&*here, &self.root, &name, token, owner.as_ref(), unix_ms).await;
+        let released =
+            lock::release_tracked(&*here, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
+                .await;
         let (outcome, header) = match released.map_err(reason::of)? {
             Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
             None => (ReleaseOutcome::NotCurrent, self.header()),
@@ -272,7 +241,10 @@ impl Locks for LocksService {
         let broke = lock::BreakRequest { reason: why, by, skip_delay, unix_ms: self.here.unix_ms() };
         let broken = lock::break_grant(&*here, &self.root, &name, token, owner.as_ref(), &broke).await;
         let broken = broken.map_err(reason::of)?.is_some();
-        Ok(Response::new(BreakLockResponse { header: self.header(), broken }))
+
+        let max_wait_s = lock::revocation_wait_s(&self.here, &self.root, &name, token, owner.as_ref()).await;
+        let max_wait_s = max_wait_s.map_err(reason::failed)?;
+        Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s }))
     }
 
     async fn policy(
@@ -318,6 +290,55 @@ impl LocksService {
         let claims = claims::to_write(LOCK, name);
         let claims = claims::with_session(claims, owner.map_or(0, |owner| owner.session));
         claims::on_behalf(&self.here, author, claims).await
+    }
+
+    /// Builds the response to an acquisition. `order` has the locks' names as they were requested.
+    async fn respond(
+        &self,
+        order: &[String],
+        outcome: Outcome,
+        mut pending: PendingAcquire,
+    ) -> Result<AcquireLockResponse, Status> {
+        let answer = match outcome {
+            Outcome::Granted { grants, revision } => self.granted(order, grants, revision),
+            Outcome::Busy { obstacle, revision } => {
+                let obstacle = Some(self.summary(&obstacle).await?);
+                let header = self.header_at(revision);
+                AcquireLockResponse {
+                    header,
+                    outcome: AcquireOutcome::Busy.into(),
+                    obstacle,
+                    ..Default::default()
+                }
+            }
+            Outcome::TimedOut { place } if pending.keep_place => {
+                let name = &place.locks[0].name;
+                let ahead =
+                    lock::ahead(&self.here, &self.root, name, &place.number).await.map_err(reason::failed)?;
+                let (header, obstacle) = (self.header(), Some(self.summary(name).await?));
+                AcquireLockResponse {
+                    header,
+                    outcome: AcquireOutcome::Queued.into(),
+                    obstacle,
+                    ahead,
+                    ..Default::default()
+                }
+            }
+            Outcome::TimedOut { place } => match pending.give_up().await.map_err(reason::failed)? {
+                Waited::Granted { grants, revision } => self.granted(order, grants, revision),
+                Waited::Gone { revision } => {
+                    let obstacle = Some(self.summary(&place.locks[0].name).await?);
+                    let header = self.header_at(revision);
+                    AcquireLockResponse {
+                        header,
+                        outcome: AcquireOutcome::TimedOut.into(),
+                        obstacle,
+                        ..Default::default()
+                    }
+                }
+            },
+        };
+        Ok(answer)
     }
 
     fn granted(&self, order: &[String], mut grants: Vec<LockGrant>, revision: i64) -> AcquireLockResponse {

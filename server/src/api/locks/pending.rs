@@ -1,5 +1,5 @@
 //! A lock acquisition on behalf of a call. It is abandoned when the caller disconnects before it
-//! has a response.
+//! has a response, unless the caller asked to keep its place.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub struct PendingAcquire {
     here: LocalStore,
     request: LockRequest,
     queue: bool,
-    /// Place in the queue, given up on drop.
+    pub keep_place: bool,
+    /// Place in the queue, given up on drop unless `keep_place` is set.
     place: Option<QueuePlace>,
 }
 
@@ -41,8 +42,8 @@ pub enum Outcome {
 }
 
 impl PendingAcquire {
-    pub fn new(here: &LocalStore, request: LockRequest, queue: bool) -> PendingAcquire {
-        PendingAcquire { here: here.clone(), request, queue, place: None }
+    pub fn new(here: &LocalStore, request: LockRequest, queue: bool, keep_place: bool) -> PendingAcquire {
+        PendingAcquire { here: here.clone(), request, queue, keep_place, place: None }
     }
 
     /// Requests the locks and waits until they are granted, at most for `wait`; `None` waits
@@ -64,7 +65,7 @@ impl PendingAcquire {
             self.place = Some(place.clone());
             let waited = tokio::select! {
                 biased;
-                waited = lock::wait(&self.here, &root, &place) => waited,
+                waited = lock::wait_unless_left(&self.here, &root, &place) => waited,
                 () = &mut over => return Ok(Outcome::TimedOut { place }),
             };
             // The caller gets a response now, so the place is not given up on drop. After a
@@ -77,11 +78,6 @@ impl PendingAcquire {
                 Waited::Gone { .. } => {}
             }
         }
-    }
-
-    /// Keeps the place in the queue after this call has ended.
-    pub fn keep(&mut self) {
-        self.place = None;
     }
 
     /// Gives up the place. Returns the grant if it was made in the meantime.
@@ -98,11 +94,15 @@ impl PendingAcquire {
     async fn ask(&self) -> Result<Acquired, Error> {
         let (tell, told) = oneshot::channel();
         let (here, request, queue) = (self.here.clone(), self.request.clone(), self.queue);
+        // Without an acquisition id, the caller's Leave may have overtaken this request.
+        let keep_place = self.keep_place && request.acquisition_id != 0;
         tokio::spawn(async move {
             // A lock's holder may release it at the same time, and that comes first.
             tokio::task::yield_now().await;
             let acquired = lock::acquire(&here, &Root::server(), request, queue).await;
-            if let Err(Ok(Acquired::Queued(place))) = tell.send(acquired) {
+            if let Err(Ok(Acquired::Queued(place))) = tell.send(acquired)
+                && !keep_place
+            {
                 give_up(here.of_cluster(), place).await;
             }
         });
@@ -113,7 +113,7 @@ impl PendingAcquire {
 
 impl Drop for PendingAcquire {
     fn drop(&mut self) {
-        let Some(place) = self.place.take() else { return };
+        let Some(place) = self.place.take().filter(|_| !self.keep_place) else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(give_up(self.here.of_cluster(), place));
     }

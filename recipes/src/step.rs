@@ -42,6 +42,11 @@ impl Step {
         self.compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision));
     }
 
+    /// Requires that the key exists with this value.
+    pub fn value_is(&mut self, key: Vec<u8>, value: &impl Message) {
+        self.compare(key, CompareTarget::Value, TargetUnion::Value(value.encode_to_vec().into()));
+    }
+
     /// Requires that the key exists and its value sorts before this one.
     pub fn value_before(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.compare(key, CompareTarget::Value, TargetUnion::Value(value.into()));
@@ -71,6 +76,21 @@ impl Step {
         self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
     }
 
+    /// Writes an empty value, unless the transaction already writes the key.
+    pub fn touch(&mut self, key: Vec<u8>, lease: i64) {
+        let writes_key =
+            |op: &RequestOp| matches!(&op.request, Some(Request::RequestPut(put)) if put.key == key);
+        if !self.success.iter().any(writes_key) {
+            self.put(key, &(), lease);
+        }
+    }
+
+    /// Attaches an existing key to a lease and keeps its value.
+    pub fn attach(&mut self, key: Vec<u8>, lease: i64) {
+        let put = PutRequest { key: key.into(), lease, ignore_value: true, ..PutRequest::default() };
+        self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
+    }
+
     pub fn delete(&mut self, key: Vec<u8>) {
         let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
         self.success.push(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
@@ -95,7 +115,13 @@ impl Step {
         ran(primitives.txn_deferrable(self.txn()).await)
     }
 
-    fn txn(self) -> TxnRequest {
+    /// Adds the conditions and changes to another transaction.
+    pub fn append_to(self, txn: &mut TxnRequest) {
+        txn.compare.extend(self.compare);
+        txn.success.extend(self.success);
+    }
+
+    pub fn txn(self) -> TxnRequest {
         TxnRequest { compare: self.compare, success: self.success, failure: Vec::new() }
     }
 

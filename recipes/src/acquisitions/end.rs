@@ -1,0 +1,216 @@
+//! Ends tracked acquisitions: by id for their owner, or all of them when their session is killed.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tenure_proto::tenure::v1::{DeposeRequest, ElectionResignRequest, Ended};
+
+use super::inventory::{Inventory, Item, LeaseKeys, Role};
+use crate::election::{self, Elections};
+use crate::key::Root;
+use crate::lock::keys::{Part, part};
+use crate::lock::{self, BreakRequest};
+use crate::primitives::{Failure, Primitives};
+use crate::refusal::{Error, Reason, Refusal};
+use crate::step::Step;
+use crate::tracking::revocation::{self, CONCURRENCY, Pending};
+use crate::tracking::slot;
+use crate::{check, session};
+
+/// Maximum number of ids per call of [`end`].
+pub const IDS_MAX: usize = 1_000;
+/// Maximum number of passes. Another one is needed if an acquisition changed its state meanwhile.
+const PASSES_MAX: usize = 64;
+
+/// Ends the acquisitions with these ids in any state, including ones that have not started yet.
+pub async fn end<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    ids: &[i64],
+    unix_ms: i64,
+) -> Result<(), Error> {
+    check::session(session)?;
+    if ids.len() > IDS_MAX {
+        let text = format!("one call can end at most {IDS_MAX} acquisitions, got {}", ids.len());
+        return Err(Refusal::new(Reason::Invalid, text).into());
+    }
+    ids.iter().copied().try_for_each(slot::check_id)?;
+
+    // The steps follow the order of an acquisition's states, so that none slips through.
+    let retire = |id| slot::retire(primitives, root, session, id);
+    stream::iter(ids.to_vec()).map(Ok).try_for_each_concurrent(CONCURRENCY, retire).await?;
+
+    let call = Call { primitives, root, session, ids: Some(ids.iter().copied().collect()), unix_ms };
+    call.clear(None).await?;
+    call.acknowledge().await
+}
+
+/// Acknowledges all revocations of a session, which may have ended.
+pub async fn acknowledge_all<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+    unix_ms: i64,
+) -> Result<(), Error> {
+    Call { primitives, root, session, ids: None, unix_ms }.acknowledge().await
+}
+
+/// Returns the keys by which a session's revocations block successors.
+pub async fn barriers<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+) -> Result<Vec<Bytes>, Failure> {
+    let pending = revocation::pending(primitives, root, session).await?;
+    Ok(pending.into_iter().map(|pending| pending.record.barrier).filter(|key| !key.is_empty()).collect())
+}
+
+/// Kills a session like [`session::kill`], but lets the successors of its tracked grants wait for
+/// the owner. Returns whether the session existed.
+pub async fn kill<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    unused: i64,
+    ended: &Ended,
+) -> Result<bool, Error> {
+    let session = ended.session;
+    let call = Call { primitives, root, session, ids: None, unix_ms: ended.unix_ms };
+
+    // Once the end is on record, no tracked acquisition can start.
+    let existed = session::record_kill(primitives, root, unused, ended).await?;
+    call.clear(Some(ended)).await?;
+
+    if ended.skip_delay {
+        for pending in revocation::pending(primitives, root, session).await? {
+            call.skip_wait(pending).await?;
+        }
+    }
+
+    // The timers need the remaining time of the lease.
+    revocation::start_timers(primitives, root, session).await?;
+    if existed {
+        session::revoke(primitives, session).await?;
+    }
+    Ok(existed)
+}
+
+struct Call<'a, P> {
+    primitives: &'a P,
+    root: &'a Root,
+    session: i64,
+    /// `None` selects all acquisitions.
+    ids: Option<BTreeSet<i64>>,
+    unix_ms: i64,
+}
+
+impl<P: LeaseKeys> Call<'_, P> {
+    /// Removes waiters, and releases grants or, for a kill, revokes them.
+    async fn clear(&self, kill: Option<&Ended>) -> Result<(), Error> {
+        for _ in 0..PASSES_MAX {
+            let inventory = Inventory::read(self.primitives, self.root, self.session).await?;
+            let mut items = inventory.map(|inventory| inventory.items).unwrap_or_default();
+            items.retain(|item| self.selects(item.acquisition_id));
+            if items.is_empty() {
+                return Ok(());
+            }
+
+            // Waiters first, so that they are not granted what the others give up.
+            items.sort_by_key(|item| matches!(item.role, Role::Holder(..) | Role::Leader));
+            let clear = |item| self.clear_one(item, kill);
+            stream::iter(items).map(Ok).try_for_each_concurrent(CONCURRENCY, clear).await?;
+        }
+        Err(self.contended())
+    }
+
+    async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
+        let Call { primitives, root, unix_ms, .. } = *self;
+        let Item { acquisition_id, name, created: token, role } = item;
+        match (role, kill) {
+            (Role::Waiter(place), _) => {
+                lock::abandon(primitives, root, &place, unix_ms).await?;
+            }
+            (Role::Holder(owner, _), None) => {
+                lock::release_tracked(primitives, root, &name, token, Some(&owner), acquisition_id, unix_ms)
+                    .await?;
+            }
+            (Role::Holder(owner, _), Some(ended)) => {
+                lock::revoke_killed(primitives, root, &name, token, &owner, ended).await?;
+            }
+            (Role::Candidate { key }, _) => {
+                let mut step = Step::default();
+                step.created(key.clone(), token);
+                step.delete(key);
+                step.run(primitives).await?;
+                election::reconcile(primitives, root, &name).await?;
+            }
+            (Role::Leader, None) => {
+                self.elections().resign(&ElectionResignRequest { name, token, ..Default::default() }).await?;
+            }
+            (Role::Leader, Some(ended)) => self.elections().revoke_killed(&name, token, ended).await?,
+        }
+        Ok(())
+    }
+
+    async fn acknowledge(&self) -> Result<(), Error> {
+        for _ in 0..PASSES_MAX {
+            let mut pending = revocation::pending(self.primitives, self.root, self.session).await?;
+            pending.retain(|pending| self.selects(pending.record.acquisition_id));
+            if pending.is_empty() {
+                return Ok(());
+            }
+
+            let acknowledge = |pending| self.acknowledge_one(pending);
+            stream::iter(pending).map(Ok).try_for_each_concurrent(CONCURRENCY, acknowledge).await?;
+        }
+        Err(self.contended())
+    }
+
+    async fn acknowledge_one(&self, pending: Pending) -> Result<(), Failure> {
+        let mut step = Step::default();
+        pending.remove(&mut step);
+        step.run(self.primitives).await?;
+
+        // This starts the lock delay now. After a Close, the loss would count as a release.
+        match &self.root.segments(&pending.record.barrier).unwrap_or_default()[..] {
+            [kind, name, ..] if kind == lock::keys::KIND => {
+                lock::reconcile(self.primitives, self.root, name, self.unix_ms).await
+            }
+            [_, name, ..] => election::reconcile(self.primitives, self.root, name).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the successors of an earlier revocation start at once.
+    async fn skip_wait(&self, pending: Pending) -> Result<(), Error> {
+        let barrier = pending.record.barrier;
+        let Some(revocation) = pending.record.revocation.filter(|_| !barrier.is_empty()) else {
+            return Ok(());
+        };
+        let token = revocation.token;
+
+        if let Some((name, Part::Revoked(owner))) = part(self.root, &barrier) {
+            let request = BreakRequest { skip_delay: true, unix_ms: self.unix_ms, ..BreakRequest::default() };
+            lock::break_grant(self.primitives, self.root, &name, token, Some(&owner), &request).await?;
+        } else {
+            let request =
+                DeposeRequest { name: revocation.name, token, skip_delay: true, ..Default::default() };
+            self.elections().depose(&request).await?;
+        }
+        Ok(())
+    }
+
+    fn selects(&self, id: i64) -> bool {
+        self.ids.as_ref().is_none_or(|ids| ids.contains(&id))
+    }
+
+    fn elections(&self) -> Elections<P> {
+        Elections::new(self.primitives.clone(), self.root.clone())
+    }
+
+    fn contended(&self) -> Error {
+        Failure::contended(format!("the acquisitions of session {:x} change too fast; retry", self.session))
+            .into()
+    }
+}

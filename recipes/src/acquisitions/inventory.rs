@@ -1,0 +1,95 @@
+//! Finds a session's tracked acquisitions among the keys of its lease. There is no separate index
+//! that could disagree with them.
+
+use std::future::Future;
+
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
+
+use crate::key::Root;
+use crate::lock::keys::{Part, part};
+use crate::lock::{Owner, QueuePlace};
+use crate::primitives::{Failure, Primitives};
+use crate::reads::decode;
+
+/// A store that can read the keys of a lease.
+pub trait LeaseKeys: Primitives {
+    /// Returns the lease's keys that have one of the prefixes, all at one revision, and that
+    /// revision; `None` if the lease does not exist. Linearizable.
+    fn lease_keys(
+        &self,
+        lease: i64,
+        prefixes: &[Vec<u8>],
+    ) -> impl Future<Output = Result<Option<(Vec<KeyValue>, i64)>, Failure>> + Send;
+}
+
+/// The tracked acquisitions of a session at one revision.
+pub(super) struct Inventory {
+    pub items: Vec<Item>,
+    pub revision: i64,
+}
+
+/// One key of a tracked acquisition. An acquisition of several locks has one per lock.
+pub(super) struct Item {
+    pub acquisition_id: i64,
+    /// Name of the lock or election.
+    pub name: String,
+    /// Creation revision of the key, which is the token of a grant.
+    pub created: i64,
+    pub role: Role,
+}
+
+pub(super) enum Role {
+    Holder(Owner, LockHolding),
+    Waiter(QueuePlace),
+    Leader,
+    Candidate { key: Vec<u8> },
+}
+
+impl Inventory {
+    /// Returns `None` if the session has ended.
+    pub async fn read<P: LeaseKeys>(
+        primitives: &P,
+        root: &Root,
+        session: i64,
+    ) -> Result<Option<Inventory>, Failure> {
+        let prefixes = [root.below(&["lock"]).0, root.below(&["election"]).0];
+        let Some((keys, revision)) = primitives.lease_keys(session, &prefixes).await? else {
+            return Ok(None);
+        };
+
+        let mut items = Vec::with_capacity(keys.len());
+        for kv in &keys {
+            items.extend(item(root, kv, revision)?.filter(|item| item.acquisition_id != 0));
+        }
+        Ok(Some(Inventory { items, revision }))
+    }
+}
+
+fn item(root: &Root, kv: &KeyValue, revision: i64) -> Result<Option<Item>, Failure> {
+    let Some((name, part)) = part(root, &kv.key) else { return election_item(root, kv) };
+    let (acquisition_id, role) = match part {
+        Part::Holder { owner, .. } => {
+            let holding: LockHolding = decode(kv)?;
+            (holding.acquisition_id, Role::Holder(owner, holding))
+        }
+        Part::Queued { number, owner } => {
+            let LockQueued { acquisition_id, locks, .. } = decode(kv)?;
+            (acquisition_id, Role::Waiter(QueuePlace { owner, locks, number, revision }))
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(Item { acquisition_id, name, created: kv.create_revision, role }))
+}
+
+fn election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
+    let segments = root.segments(&kv.key).unwrap_or_default();
+    let (name, role) = match segments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["election", name, "term", "leader", _] => (name, Role::Leader),
+        ["election", name, "candidate", _, _] => (name, Role::Candidate { key: kv.key.to_vec() }),
+        _ => return Ok(None),
+    };
+
+    let Candidate { acquisition_id, .. } = decode(kv)?;
+    Ok(Some(Item { acquisition_id, name: name.to_owned(), created: kv.create_revision, role }))
+}

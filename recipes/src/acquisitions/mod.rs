@@ -1,0 +1,10 @@
+//! Operations on all tracked acquisitions of a session, whether of locks or of elections: reporting
+//! them, ending them for their owner, and revoking them when the session is killed.
+
+mod end;
+mod inventory;
+mod report;
+
+pub use end::{IDS_MAX, acknowledge_all, barriers, end, kill};
+pub use inventory::LeaseKeys;
+pub use report::{Reports, follow, report};

@@ -1,0 +1,142 @@
+//! Builds a session's report, and follows the notices that call for a new one.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+
+use futures::future::select;
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::acquisition::State;
+use tenure_proto::tenure::v1::{Acquisition, RevocationRecord, SessionReport};
+
+use super::inventory::{Inventory, Item, LeaseKeys, Role};
+use crate::key::Root;
+use crate::primitives::{Changes, Failure, Primitives};
+use crate::reads::decode;
+use crate::tracking::{self, revocation};
+use crate::{election, session};
+
+const ATTEMPTS_MAX: usize = 8;
+
+/// Returns a session's report, or `None` if the session has ended. Linearizable.
+pub async fn report<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+) -> Result<Option<SessionReport>, Failure> {
+    for _ in 0..ATTEMPTS_MAX {
+        match read(primitives, root, session).await {
+            Err(Failure::Compacted { .. }) => {}
+            result => return result,
+        }
+    }
+    Err(Failure::contended(format!("compactions interrupted the report of session {session:x}; retry")))
+}
+
+async fn read<P: LeaseKeys>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+) -> Result<Option<SessionReport>, Failure> {
+    let Some(Inventory { mut items, revision }) = Inventory::read(primitives, root, session).await? else {
+        return Ok(None);
+    };
+
+    let mut acquisitions = BTreeMap::new();
+    items.sort_by_key(|item| item.acquisition_id);
+    for items in items.chunk_by(|a, b| a.acquisition_id == b.acquisition_id) {
+        let mut acquisition = describe(items);
+        if let [Item { role: Role::Leader, name, .. }] = items {
+            let handover =
+                read_at(primitives, (election::handover_key(root, name), Vec::new()), revision).await?;
+            acquisition.handover = handover.first().map(decode).transpose()?;
+        }
+        acquisitions.insert(acquisition.id, acquisition);
+    }
+
+    for kv in read_at(primitives, revocation::range(root, session), revision).await? {
+        let RevocationRecord { acquisition_id: id, revocation, .. } = decode(&kv)?;
+        let token = revocation.as_ref().map_or(0, |revocation| revocation.token);
+        let state = State::Revoked.into();
+        acquisitions.insert(id, Acquisition { id, state, token, revocation, ..Acquisition::default() });
+    }
+
+    Ok(Some(SessionReport { revision, acquisitions: acquisitions.into_values().collect() }))
+}
+
+/// Describes one acquisition by all its keys.
+fn describe(items: &[Item]) -> Acquisition {
+    let mut acquisition = Acquisition::default();
+    for item in items {
+        let state = match &item.role {
+            Role::Waiter(_) | Role::Candidate { .. } => State::Waiting,
+            Role::Holder(_, holding) if items.len() < holding.lock_count as usize => State::Revoked,
+            Role::Holder(..) | Role::Leader => State::Granted,
+        };
+        acquisition.id = item.acquisition_id;
+        acquisition.set_state(state);
+
+        if state != State::Waiting {
+            acquisition.token = acquisition.token.max(item.created);
+        }
+        if let (Role::Holder(_, holding), None) = (&item.role, &acquisition.release_requested) {
+            acquisition.release_requested.clone_from(&holding.release_requested);
+        }
+    }
+    acquisition
+}
+
+async fn read_at<P: Primitives>(
+    primitives: &P,
+    (key, range_end): (Vec<u8>, Vec<u8>),
+    revision: i64,
+) -> Result<Vec<KeyValue>, Failure> {
+    let range = RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        revision,
+        serializable: true,
+        ..RangeRequest::default()
+    };
+    Ok(primitives.range(range).await?.kvs)
+}
+
+/// The reports of a session that is being followed.
+pub struct Reports<P: Primitives> {
+    primitives: P,
+    root: Root,
+    session: i64,
+    /// Watches of the notice key and of the session's record. `None` while a report is due.
+    watches: Option<(P::Changes, P::Changes)>,
+}
+
+pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: i64) -> Reports<P> {
+    Reports { primitives: primitives.clone(), root: root.clone(), session, watches: None }
+}
+
+impl<P: LeaseKeys> Reports<P> {
+    /// Waits until a report is due, which the first one is at once. Cancel-safe.
+    pub async fn changed(&mut self) -> Result<(), Failure> {
+        let Some((notices, record)) = &mut self.watches else { return Ok(()) };
+        let change = select(pin!(notices.next()), pin!(record.next())).await.factor_first().0;
+
+        self.watches = None;
+        match change {
+            Ok(_) | Err(Failure::Compacted { .. }) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Returns the current report, which covers all notices so far, or `None` if the session has
+    /// ended.
+    pub async fn read(&mut self) -> Result<Option<SessionReport>, Failure> {
+        let Reports { primitives, root, session, watches } = self;
+        let Some(report) = report(primitives, root, *session).await? else { return Ok(None) };
+
+        let from = report.revision + 1;
+        let notices = primitives.watch(tracking::notice_key(root, *session), Vec::new(), from).await?;
+        let record = primitives.watch(session::session_key(root, *session), Vec::new(), from).await?;
+        *watches = Some((notices, record));
+        Ok(Some(report))
+    }
+}

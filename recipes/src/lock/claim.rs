@@ -1,0 +1,120 @@
+//! Reads what one owner holds or waits for.
+
+use tenure_proto::tenure::v1::{LockGrant, LockPlace, LockSpec};
+
+use super::keys::{Keys, Owner};
+use super::plan::Grant;
+use super::reading::Entry;
+use super::{TRIES_MAX, crowded};
+use crate::guard;
+use crate::key::Root;
+use crate::primitives::{Failure, Primitives};
+use crate::reads::{Found, Fresh, Reads, decode};
+
+/// A place in the queue of every requested lock.
+#[derive(Clone, Debug, PartialEq)]
+pub struct QueuePlace {
+    pub owner: Owner,
+    /// Ordered by name.
+    pub locks: Vec<LockSpec>,
+    pub number: String,
+    /// The owner was waiting at this revision.
+    pub revision: i64,
+}
+
+/// An owner's grants or places in the queues of the given locks.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Claim {
+    Nothing,
+    Held(Vec<Grant>),
+    Waiting(QueuePlace),
+    /// Partly held, partly waited for: it belongs to another acquisition.
+    Mixed,
+}
+
+/// Returns what the owner holds or waits for among these locks, and the revision of the answer.
+pub(super) async fn claim<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    owner: &Owner,
+    locks: &[LockSpec],
+    fresh: Fresh,
+) -> Result<(Claim, i64), Failure> {
+    let mut fresh = fresh;
+    for _ in 0..TRIES_MAX {
+        let mut reads = Reads::default();
+        for spec in locks {
+            let keys = Keys::new(root, &spec.name);
+            reads = reads.key(keys.place(owner)).key(keys.holder(owner, false)).key(keys.holder(owner, true));
+        }
+        let mut found = reads.run(primitives, fresh).await?;
+        let (mut held, mut places): (Vec<Grant>, Vec<(&str, LockPlace)>) = (Vec::new(), Vec::new());
+        for spec in locks {
+            if let Some(kv) = found.take_one() {
+                places.push((&spec.name, decode(&kv)?));
+            }
+            held.extend(held_of(owner, &mut found)?);
+        }
+        let revision = found.revision;
+        match (held.len(), places.first()) {
+            (0, None) => return Ok((Claim::Nothing, revision)),
+            (all, None) if all == locks.len() => return Ok((Claim::Held(held), revision)),
+            (0, Some((name, place))) if places.len() == locks.len() => {
+                let key = Keys::new(root, name).queued(&place.number, owner);
+                let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
+                if let Some(kv) = found.take_one() {
+                    let Entry { number, queued, .. } = Entry::of(root, &kv)?;
+                    let (owner, locks) = (owner.clone(), queued.locks);
+                    let queued = QueuePlace { owner, locks, number, revision: found.revision };
+                    return Ok((Claim::Waiting(queued), found.revision));
+                }
+                // Between the two reads the place was granted or given up.
+                fresh = Fresh::Now;
+            }
+            _ => return Ok((Claim::Mixed, revision)),
+        }
+    }
+    Err(crowded(&locks[0].name))
+}
+
+fn held_of(owner: &Owner, found: &mut Found) -> Result<Option<Grant>, Failure> {
+    let mut held = None;
+    for upgraded in [false, true] {
+        if let Some(kv) = found.take_one() {
+            let (owner, token) = (owner.clone(), kv.create_revision);
+            held = Some(Grant { owner, upgraded, token, holding: decode(&kv)? });
+        }
+    }
+    Ok(held)
+}
+
+pub(super) fn grant_of(root: &Root, owner: &Owner, spec: &LockSpec, upgraded: bool, token: i64) -> LockGrant {
+    let key = Keys::new(root, &spec.name).holder(owner, upgraded);
+    LockGrant {
+        name: spec.name.clone(),
+        mode: spec.mode,
+        permits: spec.permits,
+        token,
+        guard: Some(guard::of(&key, token)),
+    }
+}
+
+/// Builds the grants from what is held, which may differ from the request after a conversion.
+pub(super) fn grants_of(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
+    let grant = |(spec, held): (&LockSpec, &Grant)| {
+        let spec = LockSpec { mode: held.holding.mode, permits: held.holding.permits, ..spec.clone() };
+        grant_of(root, &held.owner, &spec, held.upgraded, held.token)
+    };
+    locks.iter().zip(held).map(grant).collect()
+}
+
+/// Returns the waiter's entry in the queue of its first lock, or `None` if it has left.
+pub(super) async fn queue_entry<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    place: &QueuePlace,
+) -> Result<Option<Entry>, Failure> {
+    let key = Keys::new(root, &place.locks[0].name).queued(&place.number, &place.owner);
+    let mut found = Reads::default().key(key).run(primitives, Fresh::Since(place.revision)).await?;
+    found.take_one().map(|kv| Entry::of(root, &kv)).transpose()
+}

@@ -1,0 +1,218 @@
+//! Ends a grant against its holder's will. A tracked holder stays counted in the lock's record, with
+//! a barrier key in place of its holder key. Once the barrier is gone, `reconcile` finds the holder
+//! lost and proceeds as after an expiry.
+
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::revocation::Cause;
+use tenure_proto::tenure::v1::{Ended, LockBroken, LockHolder, Revocation, RevocationRecord};
+
+use super::inspect::describe_holder;
+use super::keys::{Keys, Owner};
+use super::leave::find_by_token;
+use super::plan::{Grant, Plan};
+use super::reading::Seen;
+use super::reconcile::begin_delay;
+use super::{TRIES_MAX, crowded, reconcile};
+use crate::check;
+use crate::key::Root;
+use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
+use crate::refusal::Error;
+use crate::step::Ran;
+use crate::tracking::revocation;
+
+/// An operator's request to break another owner's grant.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct BreakRequest {
+    pub reason: String,
+    pub by: String,
+    /// Grant the lock to the next waiter at once, even though the former holder may not know of its
+    /// loss yet.
+    pub skip_delay: bool,
+    /// For display only.
+    pub unix_ms: i64,
+}
+
+/// Ends another owner's grant with this token. Returns the revision, or `None` if the grant had
+/// already ended and blocks no successor.
+pub async fn break_grant<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    token: i64,
+    owner: Option<&Owner>,
+    request: &BreakRequest,
+) -> Result<Option<i64>, Error> {
+    check::name("lock", name)?;
+    check::note(&request.reason)?;
+    check::optional_id("breaker's", &request.by)?;
+    Ok(Call { primitives, root, name, token, owner, request, cause: Cause::Broken }.run().await?)
+}
+
+/// Revokes a grant of a session that is being killed. The caller starts the revocation's timer.
+pub(crate) async fn revoke_killed<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    token: i64,
+    owner: &Owner,
+    ended: &Ended,
+) -> Result<(), Failure> {
+    let Ended { reason, by, skip_delay, unix_ms, .. } = ended.clone();
+    let request = &BreakRequest { reason, by, skip_delay, unix_ms };
+    Call { primitives, root, name, token, owner: Some(owner), request, cause: Cause::Killed }.run().await?;
+    Ok(())
+}
+
+/// Returns the seconds for which the revoked grant with this token may still block successors.
+pub async fn revocation_wait_s<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    token: i64,
+    owner: Option<&Owner>,
+) -> Result<i64, Failure> {
+    let barrier = find_barrier(primitives, &Keys::new(root, name), token, owner).await?;
+    revocation::max_wait_s(primitives, barrier.as_slice()).await
+}
+
+struct Call<'a, P> {
+    primitives: &'a P,
+    root: &'a Root,
+    name: &'a str,
+    token: i64,
+    owner: Option<&'a Owner>,
+    request: &'a BreakRequest,
+    cause: Cause,
+}
+
+impl<P: Primitives> Call<'_, P> {
+    async fn run(&self) -> Result<Option<i64>, Failure> {
+        let Call { primitives, root, name, token, owner, request, cause } = *self;
+        let keys = Keys::new(root, name);
+        let mut maybe_done = false;
+
+        for _ in 0..TRIES_MAX {
+            let (seen, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+            let fresh = Fresh::Since(revision);
+            let written = seen.written;
+            let mut plan = Plan::new(primitives, root, request.unix_ms);
+            plan.take_in(name, seen, fresh).await?;
+            plan.step().unchanged(keys.state(), written);
+
+            let grant = find_by_token(primitives, root, name, token, owner, fresh).await?;
+            if let Some(grant) = &grant {
+                self.plan_revocation(&mut plan, grant, written).await?;
+            } else {
+                let Some(barrier) = find_barrier(primitives, &keys, token, owner).await? else {
+                    return Ok(maybe_done.then_some(revision));
+                };
+                let holder: LockHolder = decode(&barrier)?;
+                if !request.skip_delay {
+                    revocation::start_timers(primitives, root, holder.session_id).await?;
+                    return Ok(Some(revision));
+                }
+                self.plan_skip(&mut plan, &barrier, holder).await?;
+            }
+
+            plan.promote(name).await?;
+            let more = plan.record(name).more;
+            match plan.finish().run(primitives).await {
+                Ok(Ran::Done(revision)) => {
+                    let tracked = grant.filter(|grant| grant.holding.acquisition_id != 0);
+                    if let (Some(grant), Cause::Broken) = (tracked, cause) {
+                        revocation::start_timers(primitives, root, grant.owner.session).await?;
+                    }
+                    if more {
+                        reconcile(primitives, root, name, request.unix_ms).await?;
+                    }
+                    return Ok(Some(revision));
+                }
+                Ok(Ran::Unknown) => maybe_done = true,
+                // An unknown lease is the session of the holder or of a waiter, which has just ended.
+                Ok(Ran::Overtaken) | Err(Failure::LeaseUnknown) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Err(crowded(name))
+    }
+
+    /// Plans the end of a grant. `written` is the revision of the lock's record.
+    async fn plan_revocation(
+        &self,
+        plan: &mut Plan<'_, P>,
+        grant: &Grant,
+        written: i64,
+    ) -> Result<(), Failure> {
+        let Call { primitives, root, name, token, cause, .. } = *self;
+        let BreakRequest { reason, by, skip_delay, unix_ms } = self.request.clone();
+        let Grant { owner, holding, .. } = grant;
+        let keys = Keys::new(root, name);
+
+        if cause == Cause::Broken {
+            let broken = LockBroken { token, reason: reason.clone(), by: by.clone(), unix_ms };
+            plan.step().put(keys.broken(owner), &broken, owner.session);
+        }
+
+        if holding.acquisition_id == 0 {
+            plan.release(name, grant);
+            if holding.delay_s > 0 && !skip_delay {
+                begin_delay(primitives, plan, name, &keys, holding.delay_s, written).await?;
+            }
+            return Ok(());
+        }
+
+        let mut record = RevocationRecord {
+            session: owner.session,
+            acquisition_id: holding.acquisition_id,
+            revocation: Some(Revocation { cause: cause.into(), name: name.to_owned(), token, reason, by }),
+            ..RevocationRecord::default()
+        };
+        if skip_delay {
+            plan.release(name, grant);
+        } else {
+            plan.delete_holder_key(name, grant);
+            plan.record(name).revocations += 1;
+            plan.step().put(keys.revoked(owner), &describe_holder(owner.clone(), token, holding.clone()), 0);
+            record.barrier = keys.revoked(owner).into();
+        }
+        revocation::begin(plan.step(), root, &record);
+        Ok(())
+    }
+
+    /// Plans the removal of a revoked holder without a lock delay.
+    async fn plan_skip(
+        &self,
+        plan: &mut Plan<'_, P>,
+        barrier: &KeyValue,
+        holder: LockHolder,
+    ) -> Result<(), Failure> {
+        let pending = revocation::pending(self.primitives, self.root, holder.session_id).await?;
+        if let Some(pending) = pending.iter().find(|pending| pending.record.barrier == barrier.key) {
+            pending.remove(plan.step());
+        }
+
+        let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
+        plan.forget(self.name, &owner, holder.mode(), holder.permits);
+        Ok(())
+    }
+}
+
+/// Returns the barrier of the revoked grant with this token, from this member's state.
+async fn find_barrier<P: Primitives>(
+    primitives: &P,
+    keys: &Keys<'_>,
+    token: i64,
+    owner: Option<&Owner>,
+) -> Result<Option<KeyValue>, Failure> {
+    let reads = match owner {
+        Some(owner) => Reads::default().key(keys.revoked(owner)),
+        None => Reads::default().range(keys.all_revoked(), 0),
+    };
+    for kv in reads.run(primitives, Fresh::Any).await?.take() {
+        if decode::<LockHolder>(&kv)?.token == token {
+            return Ok(Some(kv));
+        }
+    }
+    Ok(None)
+}

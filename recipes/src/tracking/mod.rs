@@ -1,0 +1,18 @@
+//! The parts of tracked acquisitions that locks and elections share: ids that are used once, notices
+//! to a session's owner, and revocations. docs/internals/holder-protocol.md explains the protocol.
+
+pub mod revocation;
+pub(crate) mod slot;
+
+use crate::key::{Root, hexadecimal};
+use crate::step::Step;
+
+/// Returns the key that is written whenever a session's owner should read a new report.
+pub(crate) fn notice_key(root: &Root, session: i64) -> Vec<u8> {
+    root.key(&["notice", &hexadecimal(session)])
+}
+
+/// Makes the transaction wake the streams that follow a session, which must be alive.
+pub(crate) fn notify(step: &mut Step, root: &Root, session: i64) {
+    step.touch(notice_key(root, session), session);
+}

@@ -1,0 +1,137 @@
+//! Revocations of tracked grants. Each has a record below its session's id and, unless the operator
+//! skipped the wait, a barrier key that blocks successors. Both disappear together: when the holder
+//! acknowledges, or when its deadline has certainly passed.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::RevocationRecord;
+
+use crate::key::{Root, derived_lease, hexadecimal};
+use crate::primitives::{Failure, Primitives};
+use crate::reads::{Fresh, Reads, decode};
+use crate::step::{Ran, Step};
+
+/// First segment of the records' keys.
+pub const KIND: &str = "revoked";
+const ATTEMPTS_MAX: usize = 16;
+/// Maximum number of concurrent transactions for one session.
+pub(crate) const CONCURRENCY: usize = 32;
+
+/// A revocation that has not been acknowledged.
+pub(crate) struct Pending {
+    pub record: RevocationRecord,
+    stored: KeyValue,
+}
+
+impl Pending {
+    pub fn decode(stored: KeyValue) -> Result<Pending, Failure> {
+        Ok(Pending { record: decode(&stored)?, stored })
+    }
+
+    /// Makes the transaction delete the record and the barrier.
+    pub fn remove(&self, step: &mut Step) {
+        step.unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
+        self.keys().for_each(|key| step.delete(key));
+    }
+
+    fn keys(&self) -> impl Iterator<Item = Vec<u8>> {
+        [&self.stored.key, &self.record.barrier]
+            .into_iter()
+            .filter(|key| !key.is_empty())
+            .map(|key| key.to_vec())
+    }
+
+    /// Attaches the keys to a lease of `ttl_s`, or removes them if there is nothing to wait for.
+    /// Callers read the record again to learn the result.
+    async fn start_timer<P: Primitives>(&self, primitives: &P, ttl_s: Option<i64>) -> Result<(), Failure> {
+        let mut step = Step::default();
+        if let Some(ttl_s) = ttl_s {
+            // If the lease exists, another process has granted it for this revocation.
+            let lease = derived_lease(&[&self.stored.key, &self.stored.create_revision.to_be_bytes()]);
+            match primitives.grant(lease, ttl_s).await {
+                Ok(_) | Err(Failure::LeaseExists | Failure::Unknown(_)) => {}
+                Err(failure) => return Err(failure),
+            }
+
+            step.unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
+            self.keys().for_each(|key| step.attach(key, lease));
+        } else {
+            self.remove(&mut step);
+        }
+
+        match step.run(primitives).await {
+            Ok(Ran::Done(_) | Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+}
+
+/// Makes the transaction that deletes a holder key record the revocation and notify the holder. The
+/// caller writes the barrier, without a lease, and calls [`start_timers`] afterwards.
+pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord) {
+    let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
+    step.put(key(root, record.session, record.acquisition_id, name), record, 0);
+    super::notify(step, root, record.session);
+}
+
+pub(crate) fn key(root: &Root, session: i64, acquisition_id: i64, name: &str) -> Vec<u8> {
+    root.key(&[KIND, &hexadecimal(session), &hexadecimal(acquisition_id), name])
+}
+
+/// Returns the key range of a session's records.
+pub(crate) fn range(root: &Root, session: i64) -> (Vec<u8>, Vec<u8>) {
+    root.below(&[KIND, &hexadecimal(session)])
+}
+
+/// Returns the revocations of a session. Linearizable.
+pub(crate) async fn pending<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+) -> Result<Vec<Pending>, Failure> {
+    let mut found = Reads::default().range(range(root, session), 0).run(primitives, Fresh::Now).await?;
+    found.take().into_iter().map(Pending::decode).collect()
+}
+
+/// Lets a session's new revocations expire after the time that the session has left. Safe to call
+/// at any time by any process.
+pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i64) -> Result<(), Failure> {
+    for _ in 0..ATTEMPTS_MAX {
+        let mut untimed = pending(primitives, root, session).await?;
+        untimed.retain(|pending| pending.stored.lease == 0);
+        if untimed.is_empty() {
+            return Ok(());
+        }
+
+        // Read after the revocations, so that it covers every renewal that vouched for their grants.
+        let ttl_s = remaining_s(primitives, session).await?;
+        let start = |pending: Pending| async move { pending.start_timer(primitives, ttl_s).await };
+        stream::iter(untimed).map(Ok).try_for_each_concurrent(CONCURRENCY, start).await?;
+    }
+    Err(Failure::contended(format!("the revocations of session {session:x} change too fast; retry")))
+}
+
+/// Returns the seconds until the timers of these keys have expired; 0 without keys.
+pub(crate) async fn max_wait_s<P: Primitives>(primitives: &P, keys: &[KeyValue]) -> Result<i64, Failure> {
+    // A later revocation of a session never ends before an earlier one.
+    let Some(latest) = keys.iter().max_by_key(|kv| kv.mod_revision) else { return Ok(0) };
+    Ok(remaining_s(primitives, latest.lease).await?.unwrap_or(0))
+}
+
+/// Returns the seconds for which a session's revocations may still block successors.
+pub async fn session_wait_s<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    session: i64,
+) -> Result<i64, Failure> {
+    let pending = pending(primitives, root, session).await?;
+    let blocking = pending.into_iter().filter(|pending| !pending.record.barrier.is_empty());
+    let keys: Vec<KeyValue> = blocking.map(|pending| pending.stored).collect();
+    max_wait_s(primitives, &keys).await
+}
+
+/// Returns a lease's remaining seconds, rounded up, or `None` if it has ended.
+pub(crate) async fn remaining_s<P: Primitives>(primitives: &P, lease: i64) -> Result<Option<i64>, Failure> {
+    let left = primitives.time_to_live(lease).await?;
+    Ok(left.map(|left| (left.remaining_s + 1).min(left.granted_s)))
+}

@@ -1,0 +1,83 @@
+//! The node's support for tracked acquisitions: their feature level, the keys of a session for its
+//! report, and the timers of revocations whose member failed before it started them.
+
+use bytes::Bytes;
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::mvccpb::KeyValue;
+use tenure_recipes::acquisitions::LeaseKeys;
+use tenure_recipes::tracking::revocation;
+use tenure_recipes::{Failure, Primitives, Root, session};
+use tenure_state::{LeaseId, level};
+
+use super::primitives::LocalStore;
+use super::reconciler::{self, Recipe};
+
+/// Number of keys that are read before other tasks get a turn.
+const KEYS_AT_ONCE: usize = 256;
+
+/// The reconciler's items are session ids, which are the second segment of the keys.
+pub const RECIPE: Recipe = Recipe {
+    kind: revocation::KIND,
+    affected: |_, events| {
+        let written = events.iter().filter(|event| !event.place.tombstone);
+        written.filter_map(|event| reconciler::name(&event.key)).collect()
+    },
+    item_of: reconciler::name,
+    reconcile: |store, session| {
+        Box::pin(async move {
+            let Some(session) = session::from_hex(&session) else { return Ok(()) };
+            revocation::start_timers(&store, &Root::server(), session).await
+        })
+    },
+};
+
+impl LocalStore {
+    /// Returns whether all members support tracked acquisitions, as far as this member knows.
+    pub fn tracks_acquisitions(&self) -> bool {
+        self.node.view.machine().level() >= level::TRACKED_ACQUISITIONS
+    }
+
+    /// Fails if the id is not 0 and the cluster cannot track acquisitions yet.
+    pub async fn admit_acquisition(&self, id: i64) -> Result<(), Failure> {
+        if id == 0 || self.tracks_acquisitions() {
+            return Ok(());
+        }
+
+        self.permits().catch_up().await.map_err(|error| self.read_failure(error))?;
+        if self.tracks_acquisitions() {
+            return Ok(());
+        }
+        Err(Failure::contended(format!(
+            "acquisition ids need feature level {}; retry when all members are upgraded and running",
+            level::TRACKED_ACQUISITIONS
+        )))
+    }
+}
+
+impl LeaseKeys for LocalStore {
+    async fn lease_keys(
+        &self,
+        lease: i64,
+        prefixes: &[Vec<u8>],
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        self.permits().catch_up().await.map_err(|error| self.read_failure(error))?;
+        let (keys, revision) = {
+            let machine = self.node.view.machine();
+            let Some(lease) = machine.leases().get(LeaseId(lease)) else { return Ok(None) };
+            let wanted =
+                lease.keys.iter().filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            (wanted.cloned().collect::<Vec<_>>(), machine.revision().0)
+        };
+
+        let mut found = Vec::with_capacity(keys.len());
+        for key in keys {
+            let key = Bytes::from_owner(key);
+            let range = RangeRequest { key, revision, serializable: true, ..RangeRequest::default() };
+            found.extend(self.range(range).await?.kvs);
+            if found.len() % KEYS_AT_ONCE == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(Some((found, revision)))
+    }
+}
