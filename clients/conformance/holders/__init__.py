@@ -1,0 +1,1 @@
+"""The end-to-end test of holders. See ../README.md."""

@@ -1,0 +1,240 @@
+"""Directed episodes for every driver. Each sets up the situation in which one rule matters."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from .drivers import MULTI_LOCK_DRIVERS, Job
+from .episode import LONG_TTL, Episode, Script
+from .history import Request, assume, now, require
+from .resources import REVOCATIONS, SUCCESSOR, Resource
+from .waiting import attempts
+
+#: Seconds that a violation gets to show itself where the right behaviour has no visible effect.
+WINDOW = 2
+
+
+async def enqueue_successor(episode: Episode, resource: Resource) -> Job:
+    return await episode.enqueue(resource.exclusively(), candidate=SUCCESSOR, priority=1)
+
+
+async def take_away(episode: Episode, resource: Resource, action: str, holder: Job) -> None:
+    entry = await episode.listed(holder, granted=True)
+    await episode.revoke(resource, action, entry)
+
+    async for _ in attempts("stuck", f"{action} did not end the grant of {holder.id}"):
+        if all(one.token != entry.token for one in await resource.entries()):
+            return
+
+
+async def cut_off(action: str, mode: str, kind: str, episode: Episode) -> None:
+    """A holder that cannot learn of its revocation has stopped before its successor starts."""
+    resource = episode.resource(mode)
+    holder = await episode.hold(resource, await episode.client(kind, ttl=6 * episode.attempt))
+    successor = await enqueue_successor(episode, resource)
+
+    await holder.client.inject("discard")
+    await take_away(episode, resource, action, holder)
+    assume(holder.is_running(), "the holder expired before the revocation")
+
+    await successor.running()
+    await holder.reaches("lost", rule="never-told")
+
+
+async def muted_streams(action: str, mode: str, kind: str, episode: Episode) -> None:
+    """A holder whose streams are silent learns of its revocation from a renewal."""
+    resource = episode.resource(mode)
+    holder = await episode.hold(resource, await episode.client(kind, ttl=4 * episode.attempt))
+    successor = await enqueue_successor(episode, resource)
+
+    await holder.client.inject("mute-streams")
+    await take_away(episode, resource, action, holder)
+    await successor.running()
+    await holder.reaches("lost", rule="never-told")
+
+
+async def slow_stop(action: str, mode: str, kind: str, episode: Episode) -> None:
+    """A holder acknowledges when its code has stopped: not earlier, and long before its TTL ends."""
+    resource = episode.resource(mode)
+    client = await episode.client(kind, ttl=LONG_TTL)
+    holder = await episode.hold(resource, client, linger=LONG_TTL, scoped=action == "kill")
+    successor = await enqueue_successor(episode, resource)
+
+    if action == "close":
+        client.close()
+    elif action == "cancel":
+        holder.order("cancel")
+    else:
+        await take_away(episode, resource, action, holder)
+        await holder.reaches("lost", "asked", rule="never-told")
+
+    await asyncio.sleep(WINDOW)
+    holder.order("finish")
+    await successor.reaches("tick", rule="no-acknowledgement")
+    await successor.running()
+
+
+async def asked_then_broken(kind: str, episode: Episode) -> None:
+    """A holder that ignores a request to release still stops when its lock is broken."""
+    lock = episode.resource("exclusive")
+    holder = await episode.hold(lock, await episode.client(kind, ttl=4 * episode.attempt))
+    await enqueue_successor(episode, lock)
+
+    await lock.request_release(await episode.listed(holder, granted=True))
+    await holder.reaches("asked", rule="request-lost")
+    await take_away(episode, lock, "break", holder)
+    await holder.reaches("lost", rule="never-told")
+
+
+async def stale_grant(mode: str, kind: str, episode: Episode) -> None:
+    """Waiters are paused, granted and replaced. When they read their grants, no code starts."""
+    client = await episode.client(kind, ttl=5 * episode.attempt, private=True)
+    other = await episode.client()
+    # In the client, the response races with the timer of the deadline. Several names repeat that race.
+    resources = [episode.resource(mode, f"-{number}") for number in range(4)]
+    blockers = [await episode.hold(resource, other) for resource in resources]
+    waiters = [await episode.enqueue(resource, client, scoped=True) for resource in resources]
+
+    await client.inject("pause-driver")
+    assume(
+        not any(entry and entry.token for entry in await asyncio.gather(*map(episode.entry, waiters))),
+        "granted early",
+    )
+    for blocker in blockers:
+        blocker.order("finish")
+    for waiter in waiters:
+        await episode.listed(waiter, granted=True)
+
+    for resource in resources:
+        await episode.hold(resource, other, candidate=SUCCESSOR)
+    for waiter in waiters:
+        episode.history.note("unread", job=waiter.id)
+    client.heal()
+    await episode.agree()
+
+
+async def cancelled(mode: str, kind: str, episode: Episode) -> None:
+    """An acquisition is cancelled while its grant is on the way. The grant is released."""
+    resource = episode.resource(mode)
+    blocker = await episode.hold(resource)
+    client = await episode.client(kind, ttl=LONG_TTL, private=kind == "blocking")
+    waiter = await episode.enqueue(resource, client, foreground=True)
+
+    await client.inject("hold-responses")
+    blocker.order("finish")
+    await episode.listed(waiter, granted=True)
+    waiter.order("cancel")
+    await asyncio.sleep(WINDOW / 4)
+
+
+async def late_request(mode: str, kind: str, episode: Episode) -> None:
+    """The first copy of a request arrives after its cancellation. It acquires nothing."""
+    client = await episode.client(kind, ttl=30, private=kind == "blocking")
+    await episode.hold(episode.resource("exclusive", "-other"), client)
+
+    await client.inject("stall")
+    job = client.start(Request((episode.name,), mode, foreground=True))
+    await asyncio.sleep(WINDOW / 4)
+    job.order("cancel")
+    job.order("finish")
+    await asyncio.sleep(WINDOW)
+
+    client.heal()
+    await asyncio.sleep(WINDOW / 2)
+
+
+async def failed_release(mode: str, kind: str, episode: Episode) -> None:
+    """A release fails during an outage that the session survives. It is retried."""
+    client = await episode.client(kind, ttl=20, timeout=2 * episode.attempt)
+    holder = await episode.hold(episode.resource(mode), client)
+
+    await client.inject("reset")
+    holder.order("finish")
+    await asyncio.sleep(5 * episode.attempt)
+
+
+async def reconnect_waiter(kind: str, episode: Episode) -> None:
+    """A waiter keeps its place across a reconnect."""
+    lock = episode.resource("exclusive")
+    await episode.hold(lock)
+    first = await episode.enqueue(lock, await episode.client(kind, ttl=LONG_TTL))
+    second = await episode.enqueue(lock)
+
+    await first.client.inject("reset")
+    await asyncio.sleep(WINDOW / 2)
+    first.client.heal()
+    await episode.drain()
+
+    assume(first.saw("enter") and second.saw("enter"), "a waiter gave up")
+    require(
+        first.saw("enter")[0].token < second.saw("enter")[0].token,
+        "queue-order",
+        f"{first.id} lost its place",
+    )
+
+
+async def reconnect_holder(kind: str, episode: Episode) -> None:
+    """A request to release that is made during a disconnection arrives afterwards."""
+    lock = episode.resource("exclusive")
+    holder = await episode.hold(lock, await episode.client(kind))
+
+    await holder.client.inject("reset")
+    await lock.request_release(await episode.listed(holder, granted=True))
+    holder.client.heal()
+    await holder.reaches("asked", rule="request-lost")
+    assume(holder.is_running(), "the holder lost its session")
+
+
+async def same_candidate(kind: str, episode: Episode) -> None:
+    """Two jobs of one client use the same candidate id. They lead in turn, or the second fails."""
+    first = await episode.hold(episode.resource("term"), await episode.client(kind))
+    first.client.start(first.request)
+
+    await asyncio.sleep(WINDOW)
+    assume(first.is_running(), "the leader lost its session")
+
+
+async def partial_loss(kind: str, episode: Episode) -> None:
+    """One of two locks is broken. The other is released too, but only after the code has stopped."""
+    first = episode.resource("exclusive")
+    second = episode.resource("exclusive", "-second")
+    client = await episode.client(kind)
+    holder = await client.start(Request((first.name, second.name), linger=WINDOW)).running()
+    successor = await episode.enqueue(second)
+
+    await take_away(episode, first, "break", holder)
+    await successor.reaches("tick", rule="leak")
+
+
+async def contention(mode: str, kind: str, episode: Episode) -> None:
+    """Short jobs of two clients contend, and many are cancelled at about the time of their grant."""
+    clients = [await episode.client(kind), await episode.client()]
+    end = now() + 2 * WINDOW
+
+    while now() < end:
+        jobs = [client.start(Request((episode.name,), mode, scoped=True)) for client in clients]
+        await asyncio.sleep(episode.random.expovariate(100))
+        episode.random.choice(jobs).order("cancel")
+
+        for job in jobs:
+            job.order("finish")
+        for job in jobs:
+            await job.reaches("done")
+        await asyncio.sleep(0.2)
+
+
+def scripts(kind: str) -> dict[str, Script]:
+    table = {f"cut-off-{name}": partial(cut_off, *how) for name, how in REVOCATIONS.items()}
+    for noun, mode, revocation in (("lock", "exclusive", "break"), ("term", "term", "depose")):
+        table[f"muted-streams-{noun}"] = partial(muted_streams, revocation, mode)
+        for action in (revocation, "kill", "cancel", "close"):
+            table[f"slow-stop-{action}-{noun}"] = partial(slow_stop, action, mode)
+        for by_mode in (stale_grant, cancelled, late_request, failed_release, contention):
+            table[f"{by_mode.__name__}-{noun}"] = partial(by_mode, mode)
+
+    for script in (asked_then_broken, reconnect_waiter, reconnect_holder, same_candidate):
+        table[script.__name__] = partial(script)
+    if kind in MULTI_LOCK_DRIVERS:
+        table["partial-loss"] = partial(partial_loss)
+    return {f"{kind}/{name.replace('_', '-')}": partial(script, kind) for name, script in table.items()}

@@ -1,0 +1,164 @@
+"""A TCP proxy that injects faults. It runs on the orchestrator's loop, so a fault applies at once."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import re
+from typing import Callable
+
+#: - reset: connections are closed, and so are new ones.
+#: - discard: bytes are dropped. Connections that lost any are closed on healing.
+#: - hold-requests, hold-responses: bytes are delivered on healing, even if the sender has closed.
+#: - stall: existing connections are held in both directions, and new ones work.
+#: - mute-streams: unary calls work, and the messages of server streams are held.
+LINK_FAULTS = ("reset", "discard", "hold-requests", "hold-responses", "stall", "mute-streams")
+
+STREAM_REQUEST = re.compile(rb"POST /v1/\w+/(follow|campaign) ")
+FRAME_HEADER = 9
+DATA_FRAME = 0
+HEADERS_FRAME = 1
+
+
+class Frames:
+    """Mutes gRPC streams as a buffering proxy does: DATA frames wait for their trailers."""
+
+    def __init__(self) -> None:
+        self.partial = b""
+        self.held: dict[bytes, bytes] = {}
+
+    def filter(self, data: bytes, mute: bool) -> bytes:
+        self.partial += data
+        output = b""
+        if not mute:
+            output = b"".join(self.held.values())
+            self.held.clear()
+
+        while len(self.partial) >= (size := FRAME_HEADER + int.from_bytes(self.partial[:3], "big")):
+            frame, self.partial = self.partial[:size], self.partial[size:]
+            stream = frame[5:FRAME_HEADER]
+            if frame[3] == DATA_FRAME and mute:
+                self.held[stream] = self.held.get(stream, b"") + frame
+            elif frame[3] == HEADERS_FRAME:
+                output += self.held.pop(stream, b"") + frame
+            else:
+                output += frame
+        return output
+
+
+class Connection:
+    def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter, target: int) -> None:
+        self.client = client
+        self.server = server
+        self.target = target
+        self.faults: set[str] = set()
+        self.healed = asyncio.Event()
+        self.lost_bytes = False
+        self.is_http_stream = False
+        self.frames: Frames | None = None
+
+    def inject(self, fault: str) -> None:
+        self.faults.add(fault)
+        self.healed.clear()
+        if fault == "reset":
+            self.abort()
+
+    def heal(self) -> None:
+        self.faults.clear()
+        self.healed.set()
+        if self.lost_bytes:
+            self.abort()
+        elif self.frames and not self.client.is_closing():
+            self.client.write(self.frames.filter(b"", mute=False))
+
+    def abort(self) -> None:
+        self.client.transport.abort()
+        self.server.transport.abort()
+
+    async def pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_request = writer is self.server
+        with contextlib.suppress(OSError):
+            while data := await reader.read(65536):
+                if "discard" in self.faults:
+                    self.lost_bytes = True
+                    continue
+
+                was_held = await self.hold(is_request)
+                data = self.parse(data, is_request)
+                if not writer.is_closing():
+                    writer.write(data)
+                if was_held and is_request:
+                    # Lets a late request take effect before the cancellation that follows it.
+                    await asyncio.sleep(0.2)
+
+        await self.hold(is_request)
+        writer.close()
+
+    async def hold(self, is_request: bool) -> bool:
+        holding = {"discard", "stall", "hold-requests" if is_request else "hold-responses"}
+        if self.is_http_stream and not is_request:
+            holding.add("mute-streams")
+        return bool(self.faults & holding) and await self.healed.wait()
+
+    def parse(self, data: bytes, is_request: bool) -> bytes:
+        if not is_request:
+            return self.frames.filter(data, "mute-streams" in self.faults) if self.frames else data
+
+        if data.startswith(b"PRI * HTTP/2"):
+            self.frames = Frames()
+        elif data.startswith(b"POST "):
+            self.is_http_stream = bool(STREAM_REQUEST.match(data))
+        return data
+
+
+class Link:
+    """The paths from one client to all members, or among the members."""
+
+    def __init__(self) -> None:
+        self.ports: list[int] = []
+        self.listeners: list[asyncio.Server] = []
+        self.connections: set[Connection] = set()
+        self.faults: dict[str, Callable[[Connection], bool]] = {}
+        #: The faults that have reached at least one connection.
+        self.confirmed: set[str] = set()
+
+    async def listen(self, targets: list[int]) -> None:
+        for target in targets:
+            listener = await asyncio.start_server(functools.partial(self.serve, target), "127.0.0.1", 0)
+            self.listeners.append(listener)
+            self.ports.append(listener.sockets[0].getsockname()[1])
+
+    def inject(self, fault: str, selects: Callable[[Connection], bool] = lambda _: True) -> None:
+        self.faults[fault] = selects
+        for connection in self.connections:
+            self.apply(connection)
+        self.faults.pop("stall", None)
+
+    def apply(self, connection: Connection) -> None:
+        for fault, selects in self.faults.items():
+            if selects(connection):
+                connection.inject(fault)
+                self.confirmed.add(fault)
+
+    def heal(self) -> None:
+        self.faults.clear()
+        for connection in self.connections:
+            connection.heal()
+
+    def close(self) -> None:
+        self.heal()
+        self.inject("reset")
+        for listener in self.listeners:
+            listener.close()
+
+    async def serve(self, target: int, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        # Before Python 3.12, asyncio logs an error for each handler that is cancelled at exit.
+        with contextlib.closing(client), contextlib.suppress(OSError, asyncio.CancelledError):
+            responses, server = await asyncio.open_connection("127.0.0.1", target)
+            connection = Connection(client, server, target)
+            self.connections.add(connection)
+            self.apply(connection)
+
+            await asyncio.gather(connection.pump(requests, server), connection.pump(responses, client))
+            self.connections.discard(connection)

@@ -1,0 +1,186 @@
+"""Runs jobs with the Python library: `python_driver.py blocking|asyncio`. Uses only released API."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import os
+import queue
+import signal
+import sys
+import threading
+import time
+from typing import Any
+
+import tenure
+import tenure.aio
+
+TICK = 0.1
+
+
+def now() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+class Job:
+    """One acquisition and its user code. Clients and handles are of either API."""
+
+    def __init__(self, client: Any, command: dict[str, Any]) -> None:
+        self.client = client
+        self.command = command
+        self.stop_at = math.inf
+        self.reported = 0.0
+        self.lost = False
+
+    def emit(self, kind: str, **fields: object) -> None:
+        event = {"time": now(), "job": self.command["job"], "kind": kind, **fields}
+        os.write(1, json.dumps(event).encode() + b"\n")
+
+    def grant(self) -> Any:
+        command = self.command
+        labels = {"job": command["job"]}
+        if command["mode"] == "term":
+            election = self.client.election(command["names"][0])
+            return election.lead(id=command["candidate"], priority=command["priority"], labels=labels)
+
+        return self.client.lock(
+            command["names"],
+            shared=command["mode"] == "shared",
+            permits=command["permits"] if command["mode"] == "permits" else 0,
+            delay=command["delay"],
+            labels=labels,
+        )
+
+    def enter(self, held: Any) -> None:
+        self.emit("enter", token=held.token)
+        subscribe = held.on_handover if self.command["mode"] == "term" else held.on_release_requested
+        subscribe(lambda _: self.emit("asked"))
+
+    def tick(self, held: Any) -> bool:
+        """Check the handle, and return whether the work continues."""
+        # The clock is read first, so that a pause can only make the deadline earlier.
+        until = now() + held.remaining
+        try:
+            held.check()
+            if self.lost or until > self.reported + TICK:
+                self.reported = until
+                self.emit("tick", until=until)
+        except tenure.Lost as error:
+            if not self.lost:
+                self.lost = True
+                self.emit("lost", text=str(error))
+                self.stop_slowly()
+        return now() < self.stop_at
+
+    def stop_slowly(self) -> None:
+        self.stop_at = min(self.stop_at, now() + self.command["linger"])
+
+    def run_blocking(self) -> None:
+        try:
+            with self.grant() as held:
+                try:
+                    self.enter(held)
+                    while self.tick(held):
+                        time.sleep(TICK)
+                finally:
+                    self.emit("exit")
+        except (tenure.Error, KeyboardInterrupt) as error:
+            self.emit("log", text=repr(error))
+        except Exception as error:
+            self.emit("crash", text=repr(error))
+        self.emit("done")
+
+    async def run_async(self) -> None:
+        try:
+            async with self.grant() as held:
+                try:
+                    self.enter(held)
+                    await self.work(held)
+                except asyncio.CancelledError:
+                    self.stop_slowly()
+                    await self.work(held)
+                    raise
+                finally:
+                    self.emit("exit")
+        except tenure.Error as error:
+            self.emit("log", text=repr(error))
+        except Exception as error:
+            self.emit("crash", text=repr(error))
+
+    async def work(self, held: Any) -> None:
+        while self.tick(held):  # noqa: ASYNC110 (the loop is the simulated work)
+            await asyncio.sleep(TICK)
+
+
+class Driver:
+    """Executes commands on an event loop. The main thread is left to jobs that will be interrupted."""
+
+    def __init__(self, blocking: bool) -> None:
+        self.blocking = blocking
+        self.clients: dict[str, Any] = {}
+        self.jobs: dict[str, Job] = {}
+        self.tasks: dict[str, asyncio.Task[None]] = {}
+        self.foreground: queue.SimpleQueue[Job] = queue.SimpleQueue()
+
+    async def serve(self) -> None:
+        commands = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(commands)
+        await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
+
+        async for line in commands:
+            command = json.loads(line)
+            getattr(self, command["op"])(command)
+        os._exit(0)
+
+    def open(self, command: dict[str, Any]) -> None:
+        connect = tenure.Client if self.blocking else tenure.aio.Client
+        client = connect(command["endpoints"], ttl=command["ttl"], timeout=command["timeout"])
+        self.clients[command["client"]] = client
+
+    def close(self, command: dict[str, Any]) -> None:
+        async def close(client: Any) -> None:
+            with contextlib.suppress(tenure.Error):
+                await (asyncio.to_thread(client.close) if self.blocking else client.close())
+
+        self.tasks[command["client"]] = asyncio.create_task(close(self.clients.pop(command["client"])))
+
+    def start(self, command: dict[str, Any]) -> None:
+        job = self.jobs[command["job"]] = Job(self.clients[command["client"]], command)
+        if not self.blocking:
+            task = self.tasks[command["job"]] = asyncio.create_task(job.run_async())
+            task.add_done_callback(lambda _: job.emit("done"))
+        elif command["foreground"]:
+            self.foreground.put(job)
+        else:
+            threading.Thread(target=job.run_blocking, daemon=True).start()
+
+    def finish(self, command: dict[str, Any]) -> None:
+        job = self.jobs[command["job"]]
+        job.command["linger"] = 0
+        job.stop_at = 0
+
+    def cancel(self, command: dict[str, Any]) -> None:
+        job = self.jobs[command["job"]]
+        if not self.blocking:
+            self.tasks[command["job"]].cancel()
+        elif job.command["foreground"]:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        else:
+            # Python cannot interrupt other threads.
+            job.stop_slowly()
+
+
+def main() -> None:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    driver = Driver(sys.argv[1] == "blocking")
+    threading.Thread(target=asyncio.run, args=[driver.serve()], daemon=True).start()
+
+    while True:
+        with contextlib.suppress(KeyboardInterrupt):
+            driver.foreground.get().run_blocking()
+
+
+if __name__ == "__main__":
+    main()

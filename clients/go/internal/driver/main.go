@@ -1,0 +1,163 @@
+//go:build linux
+
+// Command driver runs jobs under locks and terms for the end-to-end test of holders.
+// clients/conformance/README.md describes its commands and events. It uses only released API, so
+// that it also builds with earlier versions of the library.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"math"
+	"os"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	tenure "example.org/tenure.git/clients/go"
+)
+
+const tick = 100 * time.Millisecond
+
+type command struct {
+	Op, Client, Job, Endpoints, Mode, Candidate string
+	Names                                       []string
+	TTL, Timeout, Delay, Linger                 float64
+	Permits                                     uint32
+	Priority                                    int32
+}
+
+type event struct {
+	Job   string  `json:"job"`
+	Kind  string  `json:"kind"`
+	Time  float64 `json:"time"`
+	Token int64   `json:"token"`
+	Until float64 `json:"until"`
+	Text  string  `json:"text"`
+}
+
+type job struct {
+	command
+	finished       context.Context
+	finish, cancel context.CancelFunc
+}
+
+func main() {
+	clients := map[string]*tenure.Client{}
+	var jobs sync.Map
+
+	for input := json.NewDecoder(os.Stdin); ; {
+		var c command
+		err := input.Decode(&c)
+		if errors.Is(err, io.EOF) {
+			return
+		}
+		must(err)
+
+		switch c.Op {
+		case "open":
+			clients[c.Client], err = tenure.Open(c.Endpoints, tenure.TTL(seconds(c.TTL)), tenure.Timeout(seconds(c.Timeout)))
+			must(err)
+		case "close":
+			go clients[c.Client].Close()
+			delete(clients, c.Client)
+		case "start":
+			ctx, cancel := context.WithCancel(context.Background())
+			finished, finish := context.WithCancel(context.Background())
+			j := &job{c, finished, finish, cancel}
+			jobs.Store(c.Job, j)
+			go func(client *tenure.Client) {
+				j.emit(event{Kind: "done", Text: fmt.Sprint(j.run(ctx, client))})
+				jobs.Delete(j.Job)
+			}(clients[c.Client])
+		case "finish":
+			if j, ok := jobs.Load(c.Job); ok {
+				j.(*job).finish()
+			}
+		case "cancel":
+			if j, ok := jobs.Load(c.Job); ok {
+				j.(*job).cancel()
+			}
+		default:
+			log.Fatalf("unknown command %q", c.Op)
+		}
+	}
+}
+
+func (j *job) run(ctx context.Context, client *tenure.Client) error {
+	options := []tenure.LockOption{tenure.Label("job", j.Job), tenure.Delay(seconds(j.Delay))}
+	switch j.Mode {
+	case "term":
+		candidate := tenure.Candidate{ID: j.Candidate, Priority: j.Priority, Labels: map[string]string{"job": j.Job}}
+		return client.Election(j.Names[0]).Lead(ctx, candidate, func(ctx context.Context, term *tenure.Term) error {
+			return j.work(ctx, term.Held, term.Handover())
+		})
+	case "shared":
+		options = append(options, tenure.Shared())
+	case "permits":
+		options = append(options, tenure.Permits(j.Permits, 0))
+	}
+
+	return client.LockAll(j.Names, options...).Do(ctx, func(ctx context.Context, locked *tenure.Locked) error {
+		return j.work(ctx, locked.Held, locked.ReleaseRequested())
+	})
+}
+
+// work is the user code. It continues for Linger seconds after a loss or a cancellation.
+func (j *job) work(ctx context.Context, held *tenure.Held, asked <-chan string) error {
+	j.emit(event{Kind: "enter", Token: held.Token()})
+	defer j.emit(event{Kind: "exit"})
+
+	var reported float64
+	var lost bool
+	for stop := math.Inf(1); now() < stop; {
+		// The clock is read first, so that a pause can only make the deadline earlier.
+		until := now() + held.Remaining().Seconds()
+		err := held.Check()
+		if err == nil && (lost || until > reported+tick.Seconds()) {
+			reported = until
+			j.emit(event{Kind: "tick", Until: until})
+		} else if err != nil && !lost {
+			lost = true
+			j.emit(event{Kind: "lost", Text: err.Error()})
+		}
+		if ctx.Err() != nil {
+			stop = min(stop, now()+j.Linger)
+		}
+
+		select {
+		case <-j.finished.Done():
+			return nil
+		case <-asked:
+			asked = nil
+			j.emit(event{Kind: "asked"})
+		case <-time.After(tick):
+		}
+	}
+	return ctx.Err()
+}
+
+func (j *job) emit(e event) {
+	e.Job = j.Job
+	e.Time = now()
+	must(json.NewEncoder(os.Stdout).Encode(e))
+}
+
+func now() float64 {
+	var t unix.Timespec
+	must(unix.ClockGettime(unix.CLOCK_BOOTTIME, &t))
+	return time.Duration(t.Nano()).Seconds()
+}
+
+func seconds(count float64) time.Duration { return time.Duration(count * float64(time.Second)) }
+
+func must(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}

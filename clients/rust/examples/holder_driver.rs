@@ -1,0 +1,221 @@
+//! Runs jobs under locks and terms for the end-to-end test of holders.
+//! `clients/conformance/README.md` describes the commands and events. Uses only released API, so
+//! that it also builds with earlier versions of the library.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use serde_json::{Value, json};
+use tenure_client::{Client, Error, Held, Locked, Options, Session};
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::{AbortHandle, LocalSet, spawn_blocking, spawn_local};
+
+const TICK: Duration = Duration::from_millis(100);
+
+#[tokio::main(worker_threads = 1)]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // In earlier versions, some of the library's futures are not `Send`.
+    LocalSet::new().run_until(serve()).await
+}
+
+async fn serve() -> Result<(), Box<dyn std::error::Error>> {
+    let mut owners = HashMap::new();
+    let mut jobs: HashMap<String, (mpsc::Sender<String>, AbortHandle)> = HashMap::new();
+
+    while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
+        let command: Value = serde_json::from_str(&line?)?;
+        let client = text(&command["client"]);
+        let id = text(&command["job"]);
+        jobs.retain(|_, (_, task)| !task.is_finished());
+
+        match (text(&command["op"]).as_str(), jobs.get(&id)) {
+            ("open", _) => drop(owners.insert(client, Arc::new(Owner::new(&command)?))),
+            ("close", _) => drop(spawn_local(owners.remove(&client).ok_or("unknown client")?.close())),
+            ("start", _) => {
+                let (sender, orders) = mpsc::channel(16);
+                let job = Job { id: id.clone(), linger: seconds(&command["linger"]), orders };
+                let task = spawn_local(run(owners[&client].clone(), command, job));
+                jobs.insert(id.clone(), (sender, task.abort_handle()));
+                spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
+            }
+            ("cancel", Some((_, task))) => task.abort(),
+            (order, Some((sender, _))) => drop(sender.try_send(order.to_owned())),
+            (_, None) => {}
+        }
+    }
+    Ok(())
+}
+
+/// A client, and the session that its jobs share.
+struct Owner {
+    client: Client,
+    ttl: Duration,
+    session: Mutex<Option<Session>>,
+}
+
+impl Owner {
+    fn new(command: &Value) -> Result<Owner, Error> {
+        let options = Options { request_timeout: seconds(&command["timeout"]), ..Options::default() };
+        let client = Client::with_options(&text(&command["endpoints"]), options)?;
+        Ok(Owner { client, ttl: seconds(&command["ttl"]), session: Mutex::default() })
+    }
+
+    async fn session(&self) -> Result<Session, Error> {
+        let mut current = self.session.lock().await;
+        match &*current {
+            Some(session) if session.check().is_ok() => Ok(session.clone()),
+            _ => Ok(current.insert(self.client.session(self.ttl).await?).clone()),
+        }
+    }
+
+    async fn close(self: Arc<Self>) {
+        if let Some(session) = self.session.lock().await.take() {
+            // If this fails, the session expires.
+            let _ = session.close().await;
+        }
+    }
+}
+
+struct Job {
+    id: String,
+    linger: Duration,
+    orders: mpsc::Receiver<String>,
+}
+
+async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
+    let session = owner.session().await?;
+    let name = text(&command["names"][0]);
+
+    if command["mode"] == "term" {
+        let priority = command["priority"].as_i64().unwrap_or_default() as i32;
+        let candidate = owner.client.election(name).candidate(text(&command["candidate"]));
+        let candidate = candidate.session(&session).priority(priority).label("job", &job.id);
+        return candidate
+            .run(|term| {
+                let mut work = Work::enter(job, &term);
+                async move { drop(work.next_conversion(&term, term.handover()).await) }
+            })
+            .await;
+    }
+
+    let lock = owner.client.lock(name).session(&session).label("job", &job.id);
+    let lock = lock.delay(seconds(&command["delay"]));
+    let lock = match command["mode"].as_str() {
+        Some("shared") => lock.shared(),
+        Some("permits") => lock.permits(command["permits"].as_u64().unwrap_or(1) as u32, 0),
+        _ => lock,
+    };
+
+    if command["scoped"] == true {
+        return lock
+            .run(|held| {
+                let mut work = Work::enter(job, &held);
+                async move { drop(work.next_conversion(&held, pending::<()>()).await) }
+            })
+            .await;
+    }
+
+    let mut locked = lock.acquire().await?;
+    work_with_conversions(job, &mut locked).await?;
+    locked.release().await
+}
+
+async fn work_with_conversions(job: Job, locked: &mut Locked) -> Result<(), Error> {
+    let mut work = Work::enter(job, locked);
+
+    while let Some(order) = work.next_conversion(locked, locked.release_requested()).await {
+        if order == "downgrade" {
+            emit(&work.job.id, "downgrade", json!({ "token": locked.token() }));
+            locked.downgrade().await?;
+        } else if locked.upgrade().await? {
+            emit(&work.job.id, "upgrade", json!({ "token": locked.token() }));
+        }
+    }
+    Ok(())
+}
+
+/// The user code, which runs until this value is dropped.
+struct Work {
+    job: Job,
+    reported: Duration,
+    lost_at: Option<Duration>,
+}
+
+impl Work {
+    fn enter(job: Job, held: &Held) -> Work {
+        emit(&job.id, "enter", json!({ "token": held.token() }));
+        Work { job, reported: Duration::ZERO, lost_at: None }
+    }
+
+    /// Works until a conversion is ordered. Returns `None` when the work is over.
+    async fn next_conversion(&mut self, held: &Held, asked: impl Future) -> Option<String> {
+        let mut asked = std::pin::pin!(asked);
+        let mut was_asked = false;
+
+        while self.lost_at.is_none_or(|lost_at| now() < lost_at + self.job.linger) {
+            self.tick(held);
+            tokio::select! {
+                order = self.job.orders.recv() => return order.filter(|order| order != "finish"),
+                _ = &mut asked, if !was_asked => {
+                    was_asked = true;
+                    emit(&self.job.id, "asked", json!({}));
+                }
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+        None
+    }
+
+    fn tick(&mut self, held: &Held) {
+        // The clock is read first, so that a pause can only make the deadline earlier.
+        let until = now() + held.remaining();
+
+        match held.check() {
+            Ok(()) if self.lost_at.is_some() || until > self.reported + TICK => {
+                self.reported = until;
+                emit(&self.job.id, "tick", json!({ "until": until.as_secs_f64() }));
+            }
+            Err(error) if self.lost_at.is_none() => {
+                self.lost_at = Some(now());
+                emit(&self.job.id, "lost", json!({ "text": error.to_string() }));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Drop for Work {
+    fn drop(&mut self) {
+        emit(&self.job.id, "exit", json!({}));
+    }
+}
+
+fn emit(job: &str, kind: &str, mut event: Value) {
+    event["time"] = now().as_secs_f64().into();
+    event["job"] = job.into();
+    event["kind"] = kind.into();
+
+    // This fails only after the test has ended.
+    let _ = writeln!(std::io::stdout(), "{event}");
+}
+
+fn now() -> Duration {
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::Boottime;
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::Monotonic;
+
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn seconds(value: &Value) -> Duration {
+    Duration::from_secs_f64(value.as_f64().unwrap_or_default())
+}
