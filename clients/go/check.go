@@ -25,16 +25,16 @@ func (r *Registered) check(ctx context.Context, ask func(context.Context) error,
 		every = checkEvery
 	}
 	reported, failures, isRunning := Starting, 0, false
-	ended := make(chan error, 1)
+	var ended <-chan error
 	for {
 		next := now().after(every)
 		if !isRunning {
 			isRunning = true
-			go func() {
+			ended = isolated(func() error {
 				bounded, cancel := context.WithTimeout(ctx, checkTimeout)
 				defer cancel()
-				ended <- ask(bounded)
-			}()
+				return ask(bounded)
+			})
 		}
 		late := time.NewTimer(checkTimeout)
 		var err error

@@ -2,7 +2,7 @@
 // and leases work with every etcd v3 server.
 //
 //	db, err := tenure.Open("10.0.0.7:2379,10.0.0.8:2379")
-//	err = db.Lock("jobs/nightly").Do(ctx, func(ctx context.Context, held *tenure.Held) error {
+//	err = db.Lock("jobs/nightly").Do(ctx, func(ctx context.Context, held *tenure.Locked) error {
 //		return store.Write(ctx, row, held.Token())
 //	})
 package tenure
@@ -11,71 +11,84 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
+	"log/slog"
+	"maps"
 	"os"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
-
-	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 )
-
-// attemptTimeout is the time limit for one attempt of a call that may be repeated.
-const attemptTimeout = 3 * time.Second
 
 // Client is a cluster. It may be used by many goroutines.
 type Client struct {
-	members  []*member
+	settings
+	pool *pool
+	// token is nil until the first login, and empty if the cluster has no authentication.
+	token atomic.Pointer[string]
+	// life ends when Close is called.
+	life    context.Context
+	endLife context.CancelCauseFunc
+	// shutDown is closed once Close has nothing left to do.
+	shutDown  chan struct{}
+	running   running
+	logs      queue
+	callbacks queue
+
+	lock  sync.Mutex
+	state State
+	// session carries all locks and candidacies. It is replaced after a loss.
+	session *Session
+	opening *opening
+	// owned has the function that ends each lease and registration.
+	owned map[context.Context]func(context.Context) error
+}
+
+type settings struct {
+	tls      *tls.Config
+	files    tlsFiles
 	name     string
 	password string
 	timeout  time.Duration
 	ttl      time.Duration
-
-	lock    sync.Mutex
-	current int
-	token   string
-	// session is the one on which everything of this client depends.
-	session *Session
-	// opening is locked while a session is opened.
-	opening sync.Mutex
-}
-
-type member struct {
-	address    string
-	connection *grpc.ClientConn
-}
-
-type settings struct {
-	tls     *tls.Config
-	client  Client
-	dialing []grpc.DialOption
+	dialing  []grpc.DialOption
+	logger   *slog.Logger
+	onState  func(State)
+	// idleInterval is the time between two checks of a stream that delivers nothing.
+	idleInterval time.Duration
 }
 
 // Option is a setting of a client.
 type Option func(*settings)
 
-// TLS sets the certificates for members with https addresses.
+// TLS connects to all members with this configuration.
 func TLS(config *tls.Config) Option { return func(s *settings) { s.tls = config } }
+
+// TLSFiles connects to all members with TLS. The PEM files are read again for each new connection, so
+// renewed certificates need no restart. An empty ca selects the system's CAs; cert and key are
+// optional.
+func TLSFiles(ca, cert, key string) Option {
+	return func(s *settings) { s.files = tlsFiles{ca: ca, cert: cert, key: key, explicit: true} }
+}
 
 // User makes all calls as a user of the cluster.
 func User(name, password string) Option {
-	return func(s *settings) { s.client.name, s.client.password = name, password }
+	return func(s *settings) { s.name, s.password = name, password }
 }
 
 // Timeout limits each call with all its attempts. The default is 10 seconds.
-func Timeout(limit time.Duration) Option { return func(s *settings) { s.client.timeout = limit } }
+func Timeout(limit time.Duration) Option {
+	return func(s *settings) { s.timeout = min(limit, forever) }
+}
 
-// TTL says how long others wait for what this client holds if its process dies. The default is 15
-// seconds.
-func TTL(ttl time.Duration) Option { return func(s *settings) { s.client.ttl = ttl } }
+// TTL says how long others wait for what this client holds if its process dies. It is rounded up to
+// whole seconds. The default is 15 seconds.
+func TTL(ttl time.Duration) Option { return func(s *settings) { s.ttl = ttl } }
 
 // Dialing adds options of gRPC to all connections.
 func Dialing(options ...grpc.DialOption) Option {
@@ -88,247 +101,172 @@ func Dialing(options ...grpc.DialOption) Option {
 // What is not given comes from the environment variables of the command line: TENURE_ENDPOINTS,
 // TENURE_CACERT, TENURE_CERT, TENURE_KEY, TENURE_USER and TENURE_PASSWORD.
 func Open(endpoints string, options ...Option) (*Client, error) {
-	s := &settings{client: Client{timeout: 10 * time.Second, ttl: 15 * time.Second}}
-	for _, option := range options {
-		option(s)
+	s := settings{
+		timeout: 10 * time.Second, ttl: 15 * time.Second, idleInterval: 4 * time.Second,
+		files: tlsFiles{ca: os.Getenv("TENURE_CACERT"), cert: os.Getenv("TENURE_CERT"), key: os.Getenv("TENURE_KEY")},
 	}
-	endpoints = cmp.Or(endpoints, os.Getenv("TENURE_ENDPOINTS"), "127.0.0.1:2379")
-	c := &Client{name: s.client.name, password: s.client.password, timeout: s.client.timeout, ttl: s.client.ttl}
-	if c.name == "" {
+	for _, option := range options {
+		option(&s)
+	}
+	if s.timeout <= 0 {
+		return nil, fmt.Errorf("the timeout must be positive, got %v", s.timeout)
+	}
+	if s.name == "" {
 		name, password, found := strings.Cut(os.Getenv("TENURE_USER"), ":")
 		if !found {
 			password = os.Getenv("TENURE_PASSWORD")
 		}
-		c.name, c.password = name, password
+		s.name, s.password = name, password
 	}
-	config := s.tls
-	if config == nil && strings.Contains(endpoints, "https://") {
-		var err error
-		if config, err = tlsFromEnvironment(); err != nil {
-			return nil, err
-		}
-	}
-	for _, address := range strings.Split(endpoints, ",") {
-		target, isTLS := strings.CutPrefix(strings.TrimSpace(address), "https://")
-		target = strings.TrimRight(strings.TrimPrefix(target, "http://"), "/")
-		secured := insecure.NewCredentials()
-		if isTLS {
-			secured = credentials.NewTLS(config)
-		}
-		if !strings.HasPrefix(target, "unix:") {
-			target = "passthrough:///" + target
-		}
-		dialing := append([]grpc.DialOption{grpc.WithTransportCredentials(secured)}, s.dialing...)
-		connection, err := grpc.NewClient(target, dialing...)
-		if err != nil {
-			return nil, fmt.Errorf("%s: %w", address, err)
-		}
-		c.members = append(c.members, &member{address, connection})
-	}
-	return c, nil
-}
 
-func tlsFromEnvironment() (*tls.Config, error) {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if path := os.Getenv("TENURE_CACERT"); path != "" {
-		text, err := os.ReadFile(path)
-		if err != nil {
-			return nil, err
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(text) {
-			return nil, fmt.Errorf("%s has no certificate", path)
-		}
-	}
-	if path := os.Getenv("TENURE_CERT"); path != "" {
-		pair, err := tls.LoadX509KeyPair(path, os.Getenv("TENURE_KEY"))
-		if err != nil {
-			return nil, err
-		}
-		config.Certificates = []tls.Certificate{pair}
-	}
-	return config, nil
-}
-
-// Close releases everything that this client holds, and closes its connections.
-func (c *Client) Close() error {
-	c.lock.Lock()
-	session := c.session
-	c.session = nil
-	c.lock.Unlock()
-	var failures []error
-	if session != nil && session.Check() == nil {
-		ctx, cancel := context.WithTimeout(context.Background(), c.timeout)
-		defer cancel()
-		failures = append(failures, session.Close(ctx))
-	}
-	for _, member := range c.members {
-		failures = append(failures, member.connection.Close())
-	}
-	return errors.Join(failures...)
-}
-
-// call describes a request.
-type call struct {
-	method string
-	in     proto.Message
-	out    proto.Message
-	// wait is the time for which the server may hold the response.
-	wait time.Duration
-	// once: a request that may have been executed is not sent again.
-	once bool
-}
-
-// do sends a request until a member answers it.
-func (c *Client) do(ctx context.Context, call call) error {
-	giveUp := now().after(call.wait + c.timeout)
-	var pauses backoff
-	mayBeDone := false
-	for attempt := 1; ; attempt++ {
-		bound := giveUp.until()
-		if !call.once {
-			bound = min(bound, call.wait+attemptTimeout)
-		}
-		err := c.try(ctx, call, bound)
-		var failed *fault
-		if !errors.As(err, &failed) {
-			return err
-		}
-		if ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		mayBeDone = mayBeDone || failed.mayBeDone
-		if call.once && failed.mayBeDone {
-			return failed.final(true, attempt)
-		}
-		// Pauses only after all members have failed in turn, as the next one may work.
-		var pause time.Duration
-		if attempt%len(c.members) == 0 {
-			pause = pauses.pause()
-		}
-		if pause >= giveUp.until() {
-			return failed.final(mayBeDone, attempt)
-		}
-		sleep(ctx, pause)
-	}
-}
-
-// try sends a request to the current member once. If the member does not answer, it returns a fault,
-// and later calls go to the next one.
-func (c *Client) try(ctx context.Context, call call, bound time.Duration) error {
-	turn, member := c.member()
-	ctx, cancel := context.WithTimeout(ctx, bound)
-	defer cancel()
-	ctx, token, err := c.authorized(ctx, member)
-	if err == nil {
-		err = member.connection.Invoke(ctx, call.method, call.in, call.out)
-	}
-	return c.judge(ctx, turn, token, err)
-}
-
-// judge interprets the error of an attempt. It leaves a member that does not answer, and logs in
-// again if that may help.
-func (c *Client) judge(ctx context.Context, turn int, token string, err error) error {
-	if err == nil {
-		return nil
-	}
-	if c.name != "" && needsLogin(err) {
-		if err := c.logIn(ctx, c.members[turn], token); err != nil {
-			return errorOf(err)
-		}
-		return &fault{err.Error(), false}
-	}
-	err = errorOf(err)
-	var failed *fault
-	if errors.As(err, &failed) {
-		c.leave(turn)
-		return &fault{c.members[turn].address + ": " + failed.text, failed.mayBeDone}
-	}
-	return err
-}
-
-func (c *Client) member() (int, *member) {
-	c.lock.Lock()
-	defer c.lock.Unlock()
-	return c.current, c.members[c.current]
-}
-
-func (c *Client) leave(turn int) {
-	c.lock.Lock()
-	defer c.lock.Unlock()
-	if c.current == turn {
-		c.current = (turn + 1) % len(c.members)
-	}
-}
-
-// authorized adds the token to a context. The first call logs in.
-func (c *Client) authorized(ctx context.Context, member *member) (context.Context, string, error) {
-	if c.name == "" {
-		return ctx, "", nil
-	}
-	c.lock.Lock()
-	token := c.token
-	c.lock.Unlock()
-	if token == "" {
-		if err := c.logIn(ctx, member, ""); err != nil {
-			return ctx, "", err
-		}
-		c.lock.Lock()
-		token = c.token
-		c.lock.Unlock()
-	}
-	if token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", token)
-	}
-	return ctx, token, nil
-}
-
-// logIn gets a new token, unless another call has done so since the refused one was sent.
-func (c *Client) logIn(ctx context.Context, member *member, refused string) error {
-	c.lock.Lock()
-	done := c.token != refused
-	c.lock.Unlock()
-	if done {
-		return nil
-	}
-	in := &etcd.AuthenticateRequest{Name: c.name, Password: c.password}
-	out := &etcd.AuthenticateResponse{}
-	err := member.connection.Invoke(ctx, "/etcdserverpb.Auth/Authenticate", in, out)
-	if err != nil && !strings.Contains(err.Error(), "authentication is not enabled") {
-		return err
-	}
-	c.lock.Lock()
-	defer c.lock.Unlock()
-	c.token = out.GetToken()
-	return nil
-}
-
-// shared returns the session on which everything of this client depends. It opens one if there is
-// none.
-func (c *Client) shared(ctx context.Context) (*Session, error) {
-	if session := c.alive(); session != nil {
-		return session, nil
-	}
-	c.opening.Lock()
-	defer c.opening.Unlock()
-	if session := c.alive(); session != nil {
-		return session, nil
-	}
-	session, err := c.openSession(ctx, c.ttl)
+	members, err := s.members(cmp.Or(endpoints, os.Getenv("TENURE_ENDPOINTS"), "127.0.0.1"))
 	if err != nil {
 		return nil, err
 	}
-	c.lock.Lock()
-	defer c.lock.Unlock()
-	c.session = session
-	return session, nil
+	pool, err := newPool(members)
+	if err != nil {
+		return nil, err
+	}
+
+	c := &Client{settings: s, pool: pool, shutDown: make(chan struct{}), owned: map[context.Context]func(context.Context) error{}}
+	c.life, c.endLife = context.WithCancelCause(context.Background())
+	return c, nil
 }
 
-func (c *Client) alive() *Session {
+// Close ends everything that this client holds or waits for: locks, candidacies, leases,
+// registrations, watches and calls. Later calls fail with ErrClosed.
+//
+// It cancels the functions that run under Do, Lead and Run, and waits for them for at most the
+// client's timeout, unless one of them is the caller. Their grants are never released before they
+// have returned, but are no longer renewed.
+func (c *Client) Close() error {
+	c.lock.Lock()
+	first := c.life.Err() == nil
+	c.endLife(ErrClosed)
+	session := c.session
+	owned := slices.Collect(maps.Values(c.owned))
+	c.lock.Unlock()
+
+	idle := c.running.close()
+	result := make(chan error, 1)
+	if first {
+		wasLive := session != nil && session.Check() == nil
+		if wasLive {
+			session.lose(clientClosed)
+		}
+		go func() {
+			defer close(c.shutDown)
+			result <- c.shutdown(session, wasLive, owned, idle)
+		}()
+	} else {
+		result <- nil
+	}
+
+	if len(c.running.onThisGoroutine()) > 0 {
+		return nil
+	}
+	if !await(context.Background(), idle, c.timeout) {
+		return fmt.Errorf("work under a lock or term still runs %v after Close; its grant will expire", c.timeout)
+	}
+	<-c.shutDown
+	return <-result
+}
+
+// shutdown does the part of Close that needs the cluster, and then closes the connections.
+func (c *Client) shutdown(session *Session, wasLive bool, owned []func(context.Context) error, idle <-chan struct{}) error {
+	defer c.logs.flush()
+	defer c.pool.close()
+
+	ctx := context.Background()
+	failures := make([]error, len(owned))
+	var group sync.WaitGroup
+	for index, end := range owned {
+		group.Go(func() { failures[index] = end(ctx) })
+	}
+
+	var err error
+	if session != nil && await(ctx, idle, session.atServer()) {
+		if wasLive {
+			err = session.Close(ctx)
+		} else {
+			// This only spares successors the rest of the TTL.
+			brief, cancel := context.WithTimeout(ctx, lostWait)
+			defer cancel()
+			_ = session.Close(brief)
+		}
+	}
+
+	group.Wait()
+	return errors.Join(append(failures, err)...)
+}
+
+// own makes Close call end, unless the resource's context has ended before.
+func (c *Client) own(resource context.Context, end func(context.Context) error) error {
 	c.lock.Lock()
 	defer c.lock.Unlock()
-	if c.session != nil && c.session.Check() == nil {
-		return c.session
+	if c.life.Err() != nil {
+		return ErrClosed
 	}
+
+	c.owned[resource] = end
+	context.AfterFunc(resource, func() {
+		c.lock.Lock()
+		defer c.lock.Unlock()
+		delete(c.owned, resource)
+	})
 	return nil
+}
+
+// opening is a request for a session that concurrent callers share.
+type opening struct {
+	done    chan struct{}
+	session *Session
+	err     error
+}
+
+// shared returns the session for locks and candidacies. It opens one if there is no live one.
+func (c *Client) shared(ctx context.Context) (*Session, error) {
+	c.lock.Lock()
+	if session := c.session; session != nil && session.Check() == nil {
+		c.lock.Unlock()
+		return session, nil
+	}
+	if c.opening == nil {
+		c.opening = &opening{done: make(chan struct{})}
+		go c.open(c.opening)
+	}
+	request := c.opening
+	c.lock.Unlock()
+
+	select {
+	case <-request.done:
+		return request.session, request.err
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+}
+
+func (c *Client) open(request *opening) {
+	defer close(request.done)
+
+	// The loss of the previous session must be announced before its replacement.
+	c.lock.Lock()
+	previous := c.session
+	c.lock.Unlock()
+	if previous != nil {
+		c.setState(previous, StateLost, previous.Check())
+	}
+	session, err := c.openSession()
+
+	c.lock.Lock()
+	c.opening = nil
+	if request.err = cmp.Or(context.Cause(c.life), err); request.err == nil {
+		c.session, request.session = session, session
+	}
+	c.lock.Unlock()
+
+	if request.err == nil {
+		c.setState(session, StateConnected, nil)
+		go session.renew()
+	}
 }

@@ -40,8 +40,10 @@ func (d deadline) beatAt(chance float64) moment {
 	return d.sent.after(time.Duration(float64(d.ttl/3) * (0.9 + 0.2*chance)))
 }
 
-// attempt returns the time limit for one renewal, after which another member is asked.
-func (d deadline) attempt() time.Duration { return d.ttl / 6 }
+// attempt returns how long to wait for a renewal before another member is asked too.
+func (d deadline) attempt() time.Duration {
+	return min(max(min(d.ttl/6, attemptTimeout), d.roundTrip*2), d.ttl/4)
+}
 
 // stopAt returns the time by which the work that the lease protects must have stopped.
 func (d deadline) stopAt() moment {

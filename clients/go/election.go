@@ -1,13 +1,13 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"iter"
-	"os"
-	"strings"
+	"log/slog"
 	"sync/atomic"
+	"time"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
@@ -16,6 +16,7 @@ import (
 type Election struct {
 	client *Client
 	name   string
+	wait   time.Duration
 }
 
 // Candidate describes who stands. The greatest priority wins, then the greatest rank, then whoever
@@ -39,27 +40,13 @@ type Leader struct {
 	Value string
 }
 
-// EventKind says what happened in an election.
-type EventKind string
-
-// Kinds of events. Gap stands for terms that are no longer on record.
-const (
-	Started    EventKind = "started"
-	Ended      EventKind = "ended"
-	Proclaimed EventKind = "proclaimed"
-	Vacant     EventKind = "vacant"
-	Gap        EventKind = "gap"
-)
-
-// Event is something that happened in an election.
-type Event struct {
-	Kind EventKind
-	// Leader is complete for Started and Ended. Other events have the epoch, and Proclaimed a value.
-	Leader Leader
-}
-
 // Election returns an election.
-func (c *Client) Election(name string) *Election { return &Election{c, name} }
+func (c *Client) Election(name string) *Election { return &Election{c, name, forever} }
+
+// WithWait returns the same election with a limit for the time to wait. A candidate that is not elected
+// by then withdraws, and Lead and Run fail with ErrBusy. Unlike a context's deadline, it does not limit
+// the term.
+func (e *Election) WithWait(limit time.Duration) *Election { return &Election{e.client, e.name, limit} }
 
 // Leader returns who leads, or nil.
 func (e *Election) Leader(ctx context.Context) (*Leader, error) {
@@ -72,139 +59,149 @@ func (e *Election) Leader(ctx context.Context) (*Leader, error) {
 	return &leader, nil
 }
 
-// Lead stands for election, runs lead for one term, and resigns when it returns. The context of lead
-// ends before the server lets others lead; context.Cause then returns a LostError with the reason.
-func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
-	session, err := e.client.shared(ctx)
-	if err != nil {
-		return err
+// Candidates returns the waiting candidates in the order in which they would be elected.
+func (e *Election) Candidates(ctx context.Context) ([]Candidate, error) {
+	in, out := &wire.ElectionLeaderRequest{Name: e.name, Detail: true}, &wire.ElectionLeaderResponse{}
+	if err := e.client.do(ctx, call{method: "/tenure.v1.Elections/Leader", in: in, out: out}); err != nil {
+		return nil, err
 	}
-	if candidate.ID == "" {
-		host, _ := os.Hostname()
-		candidate.ID = fmt.Sprintf("%s-%08x", host, randomID())
+
+	var candidates []Candidate
+	for _, one := range out.GetCandidates() {
+		candidates = append(candidates, Candidate{one.GetId(), one.GetValue(), one.GetPriority(), one.GetRank(), one.GetLabels()})
 	}
-	request := &wire.CampaignRequest{
-		Name: e.name, SessionId: session.id, CandidateId: candidate.ID, Priority: candidate.Priority,
-		Rank: candidate.Rank, Labels: candidate.Labels, Value: candidate.Value,
-	}
-	campaign := &feed[*wire.CampaignEvent]{
-		client:   e.client,
-		method:   "/tenure.v1.Elections/Campaign",
-		question: func() protoMessage { return request },
-		message:  func() *wire.CampaignEvent { return &wire.CampaignEvent{} },
-	}
-	following, stop := context.WithCancelCause(context.WithoutCancel(ctx))
-	defer stop(nil)
-	go func() {
-		select {
-		case <-session.Lost():
-			stop(session.loss.err())
-		case <-following.Done():
-		}
-	}()
-	release := context.AfterFunc(ctx, func() { stop(context.Cause(ctx)) })
-	elected, err := untilElected(following, campaign)
-	if err != nil {
-		campaign.close()
-		go e.withdraw(request)
-		return err
-	}
-	// From here on, the end of the caller's context ends the work, and not the stream.
-	release()
-	term := &Term{
-		Held: hold(e.client, session, elected.GetToken(), elected.GetGuard()), epoch: elected.GetEpoch(),
-		election: e, handover: make(chan string, 1),
-	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		defer campaign.close()
-		term.follow(following, campaign)
-	}()
-	err = term.through(ctx, func(ctx context.Context) error { return lead(ctx, term) })
-	// The leader's code has ended, so others may lead.
-	if term.Check() == nil && term.resign() != nil {
-		go e.withdraw(request)
-	}
-	stop(nil)
-	<-done
-	return err
+	return candidates, nil
 }
 
-// Run stands for election until the context ends, and calls lead for each term. An error of lead
-// ends it.
+// Lead stands for election, runs lead for one term, and resigns when it returns or panics. The context
+// of lead ends before the server lets others lead; context.Cause then returns a LostError with the
+// reason. Concurrent calls with one candidate ID lead in turn.
+func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
+	term, err := e.win(ctx, candidate, now().after(e.wait))
+	if err != nil {
+		return err
+	}
+	return term.run(ctx, func(ctx context.Context) error { return lead(ctx, term) })
+}
+
+// Run stands for election again and again, through outages of any length, and calls lead for each
+// term. To stop it, cancel the context. An error of lead also ends it, unless the loss of the term
+// caused that error.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
+	var pauses backoff
+	giveUp := now().after(e.wait)
 	for ctx.Err() == nil {
-		var lost *LostError
-		if err := e.Lead(ctx, candidate, lead); err != nil && !errors.As(err, &lost) {
+		term, err := e.win(ctx, candidate, giveUp)
+		if err != nil {
+			if !isLost(err) && !isOutage(err) || errors.Is(err, ErrClosed) || giveUp.until() == 0 {
+				return err
+			}
+			e.client.log(slog.LevelDebug, "standing again", "name", e.name, "error", err)
+			sleep(ctx, pauses.pause())
+			continue
+		}
+
+		err = term.run(ctx, func(ctx context.Context) error { return lead(ctx, term) })
+		causedByLoss := term.Check() != errResigned && (isOutage(err) || errors.Is(err, ErrStale))
+		if err != nil && !isLost(err) && !causedByLoss {
 			return err
 		}
+		pauses.reset()
+		giveUp = now().after(e.wait)
 	}
 	return context.Cause(ctx)
 }
 
-// Observe yields each term and each vacancy once and in order, from the current one on.
-func (e *Election) Observe(ctx context.Context) iter.Seq2[Event, error] {
-	return func(yield func(Event, error) bool) {
-		var epoch int64
-		step := 0
-		events := &feed[*wire.ElectionEvent]{
-			client: e.client,
-			method: "/tenure.v1.Elections/Observe",
-			question: func() protoMessage {
-				return &wire.ElectionObserveRequest{Name: e.name, FromEpoch: epoch}
-			},
-			message: func() *wire.ElectionEvent { return &wire.ElectionEvent{} },
-		}
-		defer events.close()
-		for {
-			told, err := events.next(ctx)
-			if err != nil {
-				yield(Event{}, err)
-				return
-			}
-			event, place := eventOf(told)
-			if place == 0 {
-				continue
-			}
-			// After a reconnect, the server repeats events of the latest epoch.
-			if event.Kind != Proclaimed {
-				if event.Leader.Epoch < epoch || event.Leader.Epoch == epoch && place <= step {
-					continue
-				}
-				epoch, step = event.Leader.Epoch, place
-			}
-			if !yield(event, nil) {
-				return
-			}
+// win waits for a term, which the caller must run.
+func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) (*Term, error) {
+	for _, held := range e.client.enclosing(ctx) {
+		if held.acquisition.isCandidacy() && held.acquisition.name() == e.name {
+			return nil, deadlock(e.name, e.wait)
 		}
 	}
-}
-
-// withdraw ends a candidacy in any state.
-func (e *Election) withdraw(request *wire.CampaignRequest) {
-	in := &wire.WithdrawRequest{
-		Name: request.GetName(), SessionId: request.GetSessionId(), CandidateId: request.GetCandidateId(),
+	if candidate.ID == "" {
+		candidate.ID = fmt.Sprintf("%s-%08x", processLabels()["host"], randomID())
 	}
-	// If this fails, the candidacy ends with the session.
-	_ = e.client.do(context.Background(), call{
-		method: "/tenure.v1.Elections/Withdraw", in: in, out: &wire.WithdrawResponse{},
-	})
-}
 
-func untilElected(ctx context.Context, campaign *feed[*wire.CampaignEvent]) (*wire.CampaignEvent_Elected, error) {
-	for {
-		event, err := campaign.next(ctx)
+	return obtain(ctx, e.client, func(ctx context.Context, session *Session) (*Term, error) {
+		a, err := e.begin(ctx, session, candidate.ID, giveUp)
 		if err != nil {
 			return nil, err
 		}
-		if elected := event.GetElected(); elected != nil {
-			return elected, nil
+
+		wait := a.stand
+		if a.id == 0 {
+			wait = a.campaign
 		}
-		if ended := event.GetEnded(); ended != nil {
-			return nil, &LostError{whyEnded(ended)}
+		elected, err := wait(ctx, &wire.CampaignRequest{
+			Name: e.name, SessionId: session.id, CandidateId: candidate.ID, AcquisitionId: a.id,
+			Priority: candidate.Priority, Rank: candidate.Rank, Value: candidate.Value,
+			Labels: withProcessLabels(candidate.Labels),
+		}, giveUp)
+		if err == nil {
+			err = a.accept(elected.GetToken())
+		}
+		if err != nil {
+			// The caller may exit next, and must not be elected then.
+			a.end()
+			await(context.Background(), a.tried, lostWait)
+			return nil, err
+		}
+
+		term := &Term{Held: hold(a, nil, elected.GetGuard()), epoch: elected.GetEpoch(), election: e}
+		a.release = term.resign
+		return term, nil
+	})
+}
+
+// begin starts a candidacy, once the session's previous one with this ID is finished.
+func (e *Election) begin(ctx context.Context, session *Session, id string, giveUp moment) (*acquisition, error) {
+	identity := claim{e.name, id}
+	in := &wire.WithdrawRequest{Name: e.name, SessionId: session.id, CandidateId: id}
+	withdraw := call{method: "/tenure.v1.Elections/Withdraw", in: in, out: &wire.WithdrawResponse{}}
+
+	for {
+		session.lock.Lock()
+		previous := session.claims[identity]
+		if previous == nil {
+			a := session.begin([]claim{identity}, withdraw)
+			session.claims[identity] = a
+			session.lock.Unlock()
+			return a, nil
+		}
+		session.lock.Unlock()
+
+		limit := giveUp.until()
+		if previous.life.Err() != nil {
+			limit = max(limit, attemptTimeout)
+		}
+		if !await(ctx, previous.finished, limit) {
+			return nil, cmp.Or(context.Cause(ctx), notElected(e.name))
 		}
 	}
+}
+
+// stand waits until a tracked candidate is elected.
+func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveUp moment) (*wire.CampaignEvent_Elected, error) {
+	for {
+		out := &wire.StandResponse{}
+		err := a.session.request(ctx, call{method: "/tenure.v1.Elections/Stand", in: in, out: out})
+		switch {
+		case isOutage(err) && giveUp.until() > 0 && ctx.Err() == nil:
+			sleep(ctx, outagePause)
+		case err != nil:
+			return nil, err
+		case out.GetOutcome() == wire.StandResponse_LEADING:
+			term := out.GetTerm()
+			return &wire.CampaignEvent_Elected{Epoch: term.GetEpoch(), Token: term.GetToken(), Guard: out.GetGuard()}, nil
+		case !await(ctx, a.stoppedWaiting, giveUp.until()):
+			return nil, cmp.Or(context.Cause(ctx), notElected(in.GetName()))
+		}
+	}
+}
+
+func notElected(name string) error {
+	return fmt.Errorf("%w: not elected in %s within the time to wait", ErrBusy, name)
 }
 
 // Term is a term that this process leads.
@@ -213,7 +210,6 @@ type Term struct {
 	epoch    int64
 	election *Election
 	sequence atomic.Int64
-	handover chan string
 }
 
 // Epoch returns the number of the term.
@@ -221,12 +217,12 @@ func (t *Term) Epoch() int64 { return t.epoch }
 
 // Handover receives the successor's ID when a planned switchover asks this leader to return. If it
 // does so in time, the successor leads in the same revision.
-func (t *Term) Handover() <-chan string { return t.handover }
+func (t *Term) Handover() <-chan string { return t.acquisition.asked }
 
 // Proclaim publishes a new value for this leader. It returns ErrStale if the term has ended.
 func (t *Term) Proclaim(ctx context.Context, value string) error {
 	in := &wire.ElectionProclaimRequest{
-		Name: t.election.name, Token: t.token, Seq: t.sequence.Add(1), Value: value,
+		Name: t.election.name, Token: t.Token(), Seq: t.sequence.Add(1), Value: value,
 	}
 	out := &wire.ElectionProclaimResponse{}
 	err := t.client.do(ctx, call{method: "/tenure.v1.Elections/Proclaim", in: in, out: out})
@@ -236,65 +232,12 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 	return err
 }
 
-func (t *Term) resign() error {
-	t.loss.set("it resigned")
-	ctx, cancel := context.WithTimeout(context.Background(), t.client.timeout)
-	defer cancel()
-	in := &wire.ElectionResignRequest{Name: t.election.name, Token: t.token}
-	return t.client.do(ctx, call{
-		method: "/tenure.v1.Elections/Resign", in: in, out: &wire.ElectionResignResponse{},
-	})
-}
-
-func (t *Term) follow(ctx context.Context, campaign *feed[*wire.CampaignEvent]) {
-	for {
-		event, err := campaign.next(ctx)
-		if ctx.Err() != nil {
-			return
-		}
-		if err != nil {
-			t.loss.set(err.Error())
-			return
-		}
-		if asked := event.GetHandoverRequested(); asked != nil {
-			select {
-			case t.handover <- asked.GetToCandidateId():
-			default:
-			}
-		}
-		if ended := event.GetEnded(); ended != nil {
-			t.loss.set(whyEnded(ended))
-			return
-		}
-	}
-}
-
-func whyEnded(ended *wire.CampaignEvent_Ended) string {
-	how := ended.GetEnd().String()
-	if ended.GetReason() != wire.CampaignEvent_Ended_TERM_ENDED {
-		how = ended.GetReason().String()
-	}
-	how = strings.ReplaceAll(strings.ToLower(how), "_", " ")
-	return strings.TrimSpace("the term ended: " + how + " " + ended.GetNote())
+func (t *Term) resign() (bool, error) {
+	in, out := &wire.ElectionResignRequest{Name: t.election.name, Token: t.Token()}, &wire.ElectionResignResponse{}
+	err := t.client.do(context.Background(), call{method: "/tenure.v1.Elections/Resign", in: in, out: out, cleanup: true})
+	return out.GetOutcome() == wire.ElectionResignResponse_RESIGNED, err
 }
 
 func leaderOf(term *wire.ElectionTerm) Leader {
 	return Leader{term.GetEpoch(), term.GetToken(), term.GetLeader().GetId(), term.GetValue()}
-}
-
-// eventOf returns an event and its place within its epoch, or 0 for a sign of life.
-func eventOf(told *wire.ElectionEvent) (Event, int) {
-	switch event := told.GetEvent().(type) {
-	case *wire.ElectionEvent_Started:
-		return Event{Started, leaderOf(event.Started)}, 1
-	case *wire.ElectionEvent_Ended:
-		return Event{Ended, leaderOf(event.Ended)}, 2
-	case *wire.ElectionEvent_Proclaimed_:
-		return Event{Proclaimed, Leader{Epoch: event.Proclaimed.GetEpoch(), Value: event.Proclaimed.GetValue()}}, 1
-	case *wire.ElectionEvent_Vacant_:
-		return Event{Vacant, Leader{Epoch: event.Vacant.GetEpoch()}}, 3
-	case *wire.ElectionEvent_Gap_:
-		return Event{Gap, Leader{Epoch: event.Gap.GetTo()}}, 3
-	}
-	return Event{}, 0
 }

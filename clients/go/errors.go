@@ -3,6 +3,7 @@ package tenure
 import (
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -18,13 +19,17 @@ var (
 	// ErrUnknown: the call may have been executed, because its response was lost. Look at the result
 	// before repeating it.
 	ErrUnknown = errors.New("outcome unknown")
-	// ErrBusy: the lock was not granted within the time to wait.
+	// ErrBusy: the lock or term was not granted within the time to wait.
 	ErrBusy = errors.New("busy")
 	// ErrStale: the guard no longer holds, so another client may be the holder. Nothing was written.
 	ErrStale = errors.New("stale")
 	// ErrCompacted: the requested revision is no longer available. Read the current state and
 	// continue from there.
 	ErrCompacted = errors.New("compacted")
+	// ErrDeadlock: a function under a lock or term would have waited for its own grant to end.
+	ErrDeadlock = errors.New("deadlock")
+	// ErrClosed: the client was closed. A write that this interrupted may have been executed.
+	ErrClosed = errors.New("the client is closed")
 )
 
 // LostError reports that a lock, a term or a session has ended.
@@ -33,6 +38,9 @@ type LostError struct {
 }
 
 func (e *LostError) Error() string { return "lost: " + e.Reason }
+
+// Is matches ErrClosed if closing the client caused the loss.
+func (e *LostError) Is(target error) bool { return target == ErrClosed && e.Reason == clientClosed }
 
 // RefusedError reports that the server understood a request and refused it.
 type RefusedError struct {
@@ -62,18 +70,42 @@ func (f *fault) final(mayBeDone bool, attempts int) error {
 	return fmt.Errorf("%w: %s (after %d attempts)", kind, f.text, attempts)
 }
 
-// errorOf interprets a status of gRPC. No other function does this.
+// neverSent matches gRPC's messages for a call that got no connection. It has no code for that.
+var neverSent = regexp.MustCompile(`Error while dialing|authentication handshake failed|error reading server preface|` +
+	`while waiting for (connections to become ready|new LB policy update)`)
+
+// errorOf interprets a status of gRPC. No other function does this. The errors of stream handlers pass
+// unchanged.
 func errorOf(err error) error {
+	switch err.(type) {
+	case nil, *fault, *RefusedError:
+		return err
+	}
+	if err == errStop || errors.Is(err, ErrCompacted) || isOutage(err) {
+		return err
+	}
+
 	told, ok := status.FromError(err)
 	if !ok {
 		return &fault{err.Error(), true}
 	}
 	text, reason := told.Message(), reasonOf(told)
+	switch {
+	case strings.Contains(text, "HTTP status code received from server: 413"):
+		return &RefusedError{codes.ResourceExhausted, "", "a proxy refused the request as too large (HTTP 413); " +
+			"raise its limit, such as client_max_body_size in nginx"}
+	case told.Code() == codes.Internal && strings.Contains(text, "error while marshaling"):
+		return &RefusedError{codes.InvalidArgument, "", "cannot encode the request: " + text}
+	case reason == "" && neverSent.MatchString(text):
+		return &fault{text, false}
+	case reason == "ACQUISITION_ENDED":
+		return &RefusedError{told.Code(), reason, text}
+	}
+
 	switch told.Code() {
 	case codes.Unavailable, codes.Unknown:
 		switch {
-		case strings.Contains(text, "Error while dialing"),
-			text == "etcdserver: no leader", text == "etcdserver: too many requests",
+		case text == "etcdserver: no leader", text == "etcdserver: too many requests",
 			reason == "NO_LEADER", reason == "OVERLOADED", reason == "NO_QUORUM":
 			return &fault{text, false}
 		}
@@ -110,4 +142,25 @@ func needsLogin(err error) bool {
 	text := status.Convert(err).Message()
 	return strings.Contains(text, "invalid auth token") || strings.Contains(text, "user name is empty") ||
 		strings.Contains(text, "revision of auth store is old")
+}
+
+// isOutage tells whether a call failed only because no member completed it.
+func isOutage(err error) bool { return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUnknown) }
+
+func isLost(err error) bool {
+	_, lost := errors.AsType[*LostError](err)
+	return lost
+}
+
+func refusedFor(err error, reason string) bool {
+	refused, ok := errors.AsType[*RefusedError](err)
+	return ok && refused.Reason == reason
+}
+
+// because appends a reason, if there is one.
+func because(text, reason string) string {
+	if reason == "" {
+		return text
+	}
+	return text + ": " + reason
 }

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -12,33 +13,26 @@ import (
 
 // Held is a grant of a lock, or a term of an election. It is valid for as long as Check succeeds.
 type Held struct {
-	client   *Client
-	session  *Session
-	token    int64
+	client      *Client
+	acquisition *acquisition
+	// specs is empty for a term.
+	specs    []*wire.LockSpec
 	guards   []string
 	compares []*etcd.Compare
-	loss     *loss
 }
 
-func hold(client *Client, session *Session, token int64, guards ...*wire.Guard) *Held {
-	h := &Held{client: client, session: session, token: token, loss: newLoss()}
+func hold(a *acquisition, specs []*wire.LockSpec, guards ...*wire.Guard) *Held {
+	h := &Held{client: a.session.client, acquisition: a, specs: specs}
 	for _, guard := range guards {
 		h.guards = append(h.guards, guard.GetText())
 		h.compares = append(h.compares, guard.GetCompare())
 	}
-	go func() {
-		select {
-		case <-session.Lost():
-			h.loss.set(session.loss.reason)
-		case <-h.loss.done:
-		}
-	}()
 	return h
 }
 
 // Token returns the fencing token. Later grants of the same name have greater tokens. A service that
 // stores data for the holder should remember the greatest token it has seen and refuse smaller ones.
-func (h *Held) Token() int64 { return h.token }
+func (h *Held) Token() int64 { return h.acquisition.token }
 
 // Guard proves the grant in the metadata tenure-guard of a write.
 func (h *Held) Guard() string { return strings.Join(h.guards, "\n") }
@@ -53,47 +47,47 @@ func (h *Held) GuardKey() (key string, createRevision int64) {
 func (h *Held) KV() *KV { return &KV{client: h.client, compares: h.compares} }
 
 // Lost is closed once the grant has ended.
-func (h *Held) Lost() <-chan struct{} { return h.loss.done }
+func (h *Held) Lost() <-chan struct{} { return h.acquisition.life.Done() }
 
 // Remaining returns how long the grant may still be relied on. It is the time limit for a step that
 // has effects outside this process.
 func (h *Held) Remaining() time.Duration {
-	if h.loss.err() != nil {
+	// In this order, so that a renewal that revokes the grant cannot lend it the new deadline.
+	left := h.acquisition.session.Remaining()
+	if h.acquisition.life.Err() != nil {
 		return 0
 	}
-	return h.session.Remaining()
+	return left
 }
 
 // Check returns a LostError if the grant has ended. It sends no request, so call it before each such
 // step.
 func (h *Held) Check() error {
-	if err := h.loss.err(); err != nil {
-		return err
-	}
-	return h.session.Check()
+	sessionErr := h.acquisition.session.Check()
+	return cmp.Or(context.Cause(h.acquisition.life), sessionErr)
 }
 
-// through runs work with a context that ends when the grant is lost. Its cause is the LostError.
-func (h *Held) through(ctx context.Context, work func(context.Context) error) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	go func() {
-		for ctx.Err() == nil {
-			select {
-			case <-ctx.Done():
-			case <-h.Lost():
-				cancel(h.loss.err())
-			case <-time.After(min(max(h.Remaining(), time.Millisecond), look)):
-				if err := h.Check(); err != nil {
-					cancel(err)
-				}
-			}
-		}
-	}()
+// run calls work with a context that ends when the grant is lost. It gives the grant back once work has
+// ended, also by a panic or runtime.Goexit.
+func (h *Held) run(ctx context.Context, work func(context.Context) error) error {
+	exit := h.client.running.enter(h)
+	if exit == nil {
+		return &LostError{clientClosed}
+	}
+	defer exit()
+	// A failed release does not undo the work. It is logged, and retried in the background.
+	defer func() { _ = h.acquisition.endAndWait() }()
+
+	ctx, cancel := either(context.WithValue(ctx, enclosingKey{h.client}, h.client.enclosing(ctx)), h.acquisition.life)
+	defer cancel()
+	if err := cmp.Or(h.Check(), context.Cause(ctx)); err != nil {
+		return err
+	}
 	err := work(ctx)
-	lost := h.Check()
+
 	// A result after the loss must not be taken for a whole one.
-	if lost != nil && (err == nil || errors.Is(err, context.Canceled)) {
+	lost := h.Check()
+	if lost != nil && (err == nil && lost != errReleased || errors.Is(err, context.Canceled)) {
 		return lost
 	}
 	return err

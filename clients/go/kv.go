@@ -1,17 +1,26 @@
 package tenure
 
 import (
-	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
-	"iter"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 )
 
-// pageKeys is the number of keys to one page of a list.
-const pageKeys = 1000
+const (
+	// firstPageKeys is the size of a list's first page, when the size of the values is still unknown.
+	firstPageKeys = 64
+	// pageKeys and pageBytes are the limit and the target for the later pages.
+	pageKeys  = 1000
+	pageBytes = 2 << 20
+	// listAttempts limits how often a list starts again because its revision was compacted.
+	listAttempts = 5
+)
 
 // Pair is a key with its value.
 type Pair struct {
@@ -54,22 +63,42 @@ func (k *KV) Get(ctx context.Context, key string) (*Pair, error) {
 
 // List returns all keys with a prefix, in order, as of one revision.
 func (k *KV) List(ctx context.Context, prefix string) ([]Pair, error) {
-	in := &etcd.RangeRequest{Limit: pageKeys}
+	pairs, _, err := k.ListWithRevision(ctx, prefix)
+	return pairs, err
+}
+
+// ListWithRevision is like List, and also returns the revision. Pass that to WatchAll to get exactly the
+// changes since.
+func (k *KV) ListWithRevision(ctx context.Context, prefix string) ([]Pair, int64, error) {
+	for attempt := 1; ; attempt++ {
+		pairs, revision, err := k.list(ctx, prefix)
+		if !errors.Is(err, ErrCompacted) || attempt == listAttempts {
+			return pairs, revision, err
+		}
+	}
+}
+
+func (k *KV) list(ctx context.Context, prefix string) ([]Pair, int64, error) {
+	in := &etcd.RangeRequest{Limit: firstPageKeys}
 	in.Key, in.RangeEnd = span(prefix)
 	var pairs []Pair
 	for {
 		out := &etcd.RangeResponse{}
 		if err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Range", in: in, out: out}); err != nil {
-			return nil, err
+			return nil, 0, err
 		}
+
+		// The header has the current revision, even if an earlier one was read.
+		in.Revision = cmp.Or(in.Revision, out.GetHeader().GetRevision())
 		for _, found := range out.GetKvs() {
 			pairs = append(pairs, pairOf(found))
 		}
 		if !out.GetMore() {
-			return pairs, nil
+			return pairs, in.Revision, nil
 		}
+
 		in.Key = append([]byte(pairs[len(pairs)-1].Key), 0)
-		in.Revision = out.GetHeader().GetRevision()
+		in.Limit = min(max(in.Limit*pageBytes/int64(proto.Size(out)), 1), pageKeys)
 	}
 }
 
@@ -81,20 +110,19 @@ func WithLease(id int64) PutOption { return func(put *etcd.PutRequest) { put.Lea
 
 // Put writes a key and returns the revision.
 func (k *KV) Put(ctx context.Context, key, value string, options ...PutOption) (int64, error) {
-	in, out := &etcd.PutRequest{Key: []byte(key), Value: []byte(value)}, &etcd.PutResponse{}
-	for _, option := range options {
-		option(in)
-	}
+	put := OpPut(key, value, options...).request
 	if len(k.compares) > 0 {
-		return k.guarded(ctx, &etcd.RequestOp{Request: &etcd.RequestOp_RequestPut{RequestPut: in}})
+		return k.guarded(ctx, put)
 	}
+
+	in, out := put.GetRequestPut(), &etcd.PutResponse{}
 	err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Put", in: in, out: out, once: true})
 	return out.GetHeader().GetRevision(), err
 }
 
-// PutFor writes a key that is deleted after this time.
+// PutFor writes a key that is deleted after this time, rounded up to whole seconds.
 func (k *KV) PutFor(ctx context.Context, key, value string, ttl time.Duration) (int64, error) {
-	in := &etcd.LeaseGrantRequest{ID: randomID(), TTL: max(int64(ttl/time.Second), 1)}
+	in := &etcd.LeaseGrantRequest{ID: randomID(), TTL: max(roundUp(ttl, time.Second), 1)}
 	out := &etcd.LeaseGrantResponse{}
 	if err := k.client.do(ctx, call{method: "/etcdserverpb.Lease/LeaseGrant", in: in, out: out, once: true}); err != nil {
 		return 0, err
@@ -130,28 +158,11 @@ func (k *KV) Create(ctx context.Context, key, value string, options ...PutOption
 
 // Replace writes a key if its last change was at this revision. It returns false if it was not.
 func (k *KV) Replace(ctx context.Context, key, value string, revision int64, options ...PutOption) (bool, error) {
-	put := &etcd.PutRequest{Key: []byte(key), Value: []byte(value)}
-	for _, option := range options {
-		option(put)
-	}
-	unchanged := &etcd.Compare{
-		Key: []byte(key), Target: etcd.Compare_MOD, TargetUnion: &etcd.Compare_ModRevision{ModRevision: revision},
-	}
-	txn := &etcd.TxnRequest{
-		Compare: []*etcd.Compare{unchanged},
-		Success: []*etcd.RequestOp{{Request: &etcd.RequestOp_RequestPut{RequestPut: put}}},
-	}
-	if len(k.compares) == 0 {
-		out := &etcd.TxnResponse{}
-		err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Txn", in: txn, out: out, once: true})
-		return out.GetSucceeded(), err
-	}
-	// Nested, because a guard that does not hold is an error, and a changed key is not.
-	done, err := k.guard(ctx, &etcd.RequestOp{Request: &etcd.RequestOp_RequestTxn{RequestTxn: txn}})
-	if err != nil {
-		return false, err
-	}
-	return done.GetResponses()[0].GetResponseTxn().GetSucceeded(), nil
+	result, err := k.Txn(ctx, Txn{
+		If:   []Condition{RevisionIs(key, Equal, revision)},
+		Then: []Op{OpPut(key, value, options...)},
+	})
+	return result.Succeeded, err
 }
 
 func (k *KV) guarded(ctx context.Context, operation *etcd.RequestOp) (int64, error) {
@@ -171,66 +182,6 @@ func (k *KV) guard(ctx context.Context, operation *etcd.RequestOp) (*etcd.TxnRes
 	return out, nil
 }
 
-// Watch yields each change of a key once and in order. It starts after a revision, or now if that is
-// 0. ErrCompacted tells that changes were missed for good.
-func (k *KV) Watch(ctx context.Context, key string, revision int64) iter.Seq2[Change, error] {
-	return k.watch(ctx, []byte(key), nil, revision)
-}
-
-// WatchAll is like Watch, for all keys with a prefix.
-func (k *KV) WatchAll(ctx context.Context, prefix string, revision int64) iter.Seq2[Change, error] {
-	key, end := span(prefix)
-	return k.watch(ctx, key, end, revision)
-}
-
-func (k *KV) watch(ctx context.Context, key, end []byte, revision int64) iter.Seq2[Change, error] {
-	return func(yield func(Change, error) bool) {
-		if revision == 0 {
-			out := &etcd.RangeResponse{}
-			in := &etcd.RangeRequest{Key: []byte{0}}
-			if err := k.client.do(ctx, call{method: "/etcdserverpb.KV/Range", in: in, out: out}); err != nil {
-				yield(Change{}, err)
-				return
-			}
-			revision = out.GetHeader().GetRevision()
-		}
-		next := revision + 1
-		changes := &feed[*etcd.WatchResponse]{
-			client: k.client,
-			method: "/etcdserverpb.Watch/Watch",
-			question: func() protoMessage {
-				create := &etcd.WatchCreateRequest{Key: key, RangeEnd: end, StartRevision: next}
-				return &etcd.WatchRequest{RequestUnion: &etcd.WatchRequest_CreateRequest{CreateRequest: create}}
-			},
-			message: func() *etcd.WatchResponse { return &etcd.WatchResponse{} },
-			twoWay:  true,
-		}
-		defer changes.close()
-		for {
-			told, err := changes.next(ctx)
-			switch {
-			case err != nil:
-			case told.GetCompactRevision() != 0:
-				err = fmt.Errorf("%w: read the keys again", ErrCompacted)
-			case told.GetCanceled():
-				err = &RefusedError{Text: told.GetCancelReason()}
-			}
-			if err != nil {
-				yield(Change{}, err)
-				return
-			}
-			// A message has whole revisions.
-			for _, event := range told.GetEvents() {
-				next = event.GetKv().GetModRevision() + 1
-				change := Change{pairOf(event.GetKv()), event.GetType() == etcd.Event_DELETE}
-				if !yield(change, nil) {
-					return
-				}
-			}
-		}
-	}
-}
-
 func pairOf(kv *etcd.KeyValue) Pair {
 	return Pair{
 		Key: string(kv.GetKey()), Value: kv.GetValue(), Revision: kv.GetModRevision(),
@@ -243,7 +194,10 @@ func span(prefix string) (key, end []byte) {
 	if prefix == "" {
 		return []byte{0}, []byte{0}
 	}
-	end = bytes.TrimRight([]byte(prefix), "\xff")
+	end = []byte(prefix)
+	for len(end) > 0 && end[len(end)-1] == 0xff {
+		end = end[:len(end)-1]
+	}
 	if len(end) == 0 {
 		return []byte(prefix), []byte{0}
 	}

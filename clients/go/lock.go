@@ -1,10 +1,10 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -15,15 +15,16 @@ import (
 // waitAtOnce is the longest time that one request waits for the grant; then another one is sent.
 const waitAtOnce = 20 * time.Second
 
-// followAfter: a holder learns from a stream that an operator broke its lock. Most locks are released
-// before.
-const followAfter = time.Second
+// overdueAfter is how long a request may stay open after a report has shown that it no longer waits.
+const overdueAfter = 500 * time.Millisecond
+
+var errOverdue = errors.New("the response is overdue")
 
 // Lock is a lock, or several that are acquired together.
 type Lock struct {
 	client *Client
 	specs  []*wire.LockSpec
-	wait   *time.Duration
+	wait   time.Duration
 	delay  *int64
 	labels map[string]string
 }
@@ -32,7 +33,7 @@ type Lock struct {
 type LockOption func(*Lock)
 
 // Wait limits the time to wait. 0 fails at once. Without it, Acquire waits as long as its context.
-func Wait(limit time.Duration) LockOption { return func(l *Lock) { l.wait = &limit } }
+func Wait(limit time.Duration) LockOption { return func(l *Lock) { l.wait = limit } }
 
 // Shared holds a lock together with other shared holders.
 func Shared() LockOption {
@@ -52,9 +53,10 @@ func Permits(permits, of uint32) LockOption {
 	}
 }
 
-// Delay gives the lock to others only after this time if its holder is lost. It counts in seconds.
+// Delay gives the lock to others only after this time if its holder is lost. It is rounded up to
+// whole seconds.
 func Delay(delay time.Duration) LockOption {
-	return func(l *Lock) { l.delay = proto.Int64(int64(delay / time.Second)) }
+	return func(l *Lock) { l.delay = proto.Int64(roundUp(delay, time.Second)) }
 }
 
 // Label adds a label for people who look at the lock.
@@ -67,7 +69,7 @@ func (c *Client) Lock(name string, options ...LockOption) *Lock {
 
 // LockAll describes several locks, of which all or none are acquired.
 func (c *Client) LockAll(names []string, options ...LockOption) *Lock {
-	lock := &Lock{client: c, labels: map[string]string{}}
+	lock := &Lock{client: c, wait: forever, labels: map[string]string{}}
 	for _, name := range names {
 		lock.specs = append(lock.specs, &wire.LockSpec{Name: name})
 	}
@@ -77,142 +79,197 @@ func (c *Client) LockAll(names []string, options ...LockOption) *Lock {
 	return lock
 }
 
-// Do runs work while it holds the lock, and releases it afterwards. The context of work ends before
-// the server gives the lock to others; context.Cause then returns a LostError with the reason.
+// Do runs work while it holds the lock, and releases it afterwards, also if work panics. The context of
+// work ends before the server gives the lock to others; context.Cause then returns a LostError with the
+// reason.
+//
+// Locks are not reentrant. A request that would wait for this grant fails with ErrDeadlock if it is
+// made on the goroutine of work, or with its context.
 func (l *Lock) Do(ctx context.Context, work func(context.Context, *Locked) error) error {
-	held, err := l.Acquire(ctx)
+	held, err := l.acquire(ctx)
 	if err != nil {
 		return err
 	}
-	err = held.through(ctx, func(ctx context.Context) error { return work(ctx, held) })
-	// The work is done, even if no member answers. Releasing then goes on in the background.
-	_ = held.Release()
-	return err
+	return held.run(ctx, func(ctx context.Context) error { return work(ctx, held) })
 }
 
-// Acquire waits for the lock. It returns ErrBusy if it is not granted in time. If the context ends,
-// it leaves the queue.
+// Acquire waits for the lock. It returns ErrBusy if it is not granted in time. A call that fails or is
+// cancelled leaves nothing behind. Call Release when the work has stopped, also after a loss.
 func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
-	session, err := l.client.shared(ctx)
+	held, err := l.acquire(ctx)
 	if err != nil {
 		return nil, err
 	}
-	waiting, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	go func() {
-		select {
-		case <-session.Lost():
-			cancel(session.loss.err())
-		case <-waiting.Done():
+
+	// If the application drops a lost grant, its other locks are freed as if the session had expired.
+	a := held.acquisition
+	context.AfterFunc(a.life, func() {
+		limit := a.session.deadline().ttl
+		if l.delay != nil {
+			limit += time.Duration(*l.delay) * time.Second
 		}
-	}()
-	place := &place{client: l.client, session: session, owner: fmt.Sprintf("%016x", randomID())}
-	for _, spec := range l.specs {
-		place.names = append(place.names, spec.GetName())
-	}
-	grants, err := l.granted(waiting, place)
-	var lost *LostError
-	switch {
-	case errors.As(err, &lost):
-		session.loss.set(lost.Reason)
-		return nil, err
-	case errors.Is(err, ErrBusy):
-		// Before the caller goes on, as it may ask for the lock again.
-		place.leave()
-		return nil, err
-	case err != nil:
-		go place.leaveAtLast()
-		return nil, err
-	}
-	return newLocked(place, grants), nil
+		if !await(a.session.life, a.tried, limit) && a.session.life.Err() == nil {
+			a.end()
+		}
+	})
+	return held, nil
 }
 
-func (l *Lock) granted(ctx context.Context, place *place) ([]*wire.LockGrant, error) {
-	giveUp := moment(0)
-	if l.wait != nil {
-		giveUp = now().after(*l.wait)
+func (l *Lock) acquire(ctx context.Context) (*Locked, error) {
+	giveUp := now().after(l.wait)
+	enclosing := l.client.enclosing(ctx)
+	nested := false
+	for _, spec := range l.specs {
+		own := heldBy(enclosing, spec.GetName())
+		if blocksItself(spec, own, nil) {
+			return nil, deadlock(spec.GetName(), l.wait)
+		}
+		nested = nested || len(own) > 0
 	}
-	for {
-		left := waitAtOnce
-		if l.wait != nil {
-			left = giveUp.until()
+
+	// Whether a compatible nested request waits for itself depends on the queue.
+	if nested {
+		held, err := l.acquireBy(ctx, now())
+		busy, isBusy := errors.AsType[*busyError](err)
+		if !isBusy {
+			return held, err
 		}
-		span := min(left, waitAtOnce)
-		in := &wire.AcquireLockRequest{
-			Locks: l.specs, SessionId: place.session.id, OwnerId: place.owner,
-			WaitMs: proto.Int64(span.Milliseconds()), DelayS: l.delay, Labels: l.labels,
-			// A broken connection must not cost the place in the queue.
-			KeepPlace: span > 0,
+		for _, spec := range l.specs {
+			if name := spec.GetName(); name == busy.obstacle.GetName() && blocksItself(spec, heldBy(enclosing, name), busy.obstacle) {
+				return nil, deadlock(name, l.wait)
+			}
 		}
-		out := &wire.AcquireLockResponse{}
-		err := l.client.do(ctx, call{method: "/tenure.v1.Locks/Acquire", in: in, out: out, wait: span})
+	}
+	return l.acquireBy(ctx, giveUp)
+}
+
+func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
+	return obtain(ctx, l.client, func(ctx context.Context, session *Session) (*Locked, error) {
+		a, in := l.begin(ctx, session)
+		grants, err := awaitGrants(ctx, a, in, giveUp)
+		if err == nil {
+			err = a.accept(grants[0].GetToken())
+		}
+
 		switch {
-		case ctx.Err() != nil && out.GetOutcome() != wire.AcquireLockResponse_GRANTED:
+		case err == nil:
+			return newLocked(a, in, grants), nil
+		case errors.Is(err, ErrBusy):
+			// The caller may exit next, and must not stay in the queue.
+			a.end()
+			await(ctx, a.tried, attemptTimeout)
+		default:
+			a.end()
+		}
+		return nil, err
+	})
+}
+
+// begin starts an acquisition, and returns it with its request.
+func (l *Lock) begin(ctx context.Context, session *Session) (*acquisition, *wire.AcquireLockRequest) {
+	leave := &wire.LeaveLockRequest{SessionId: session.id, OwnerId: fmt.Sprintf("%016x", randomID())}
+	var claims []claim
+	var previous *acquisition
+
+	session.lock.Lock()
+	for _, spec := range l.specs {
+		leave.Names = append(leave.Names, spec.GetName())
+		claims = append(claims, claim{name: spec.GetName()})
+		previous = cmp.Or(previous, session.claims[claim{name: spec.GetName()}])
+	}
+	a := session.begin(claims, call{method: "/tenure.v1.Locks/Leave", in: leave, out: &wire.LeaveLockResponse{}})
+	session.lock.Unlock()
+
+	// A cancelled request of this client must not make the lock look busy.
+	if previous != nil && l.wait < attemptTimeout {
+		await(ctx, previous.tried, attemptTimeout)
+	}
+	return a, &wire.AcquireLockRequest{
+		Locks: l.specs, SessionId: session.id, OwnerId: leave.OwnerId, AcquisitionId: a.id,
+		DelayS: l.delay, Labels: withProcessLabels(l.labels),
+	}
+}
+
+// awaitGrants repeats a request until the locks are granted or the time is up.
+func awaitGrants(ctx context.Context, a *acquisition, in *wire.AcquireLockRequest, giveUp moment) ([]*wire.LockGrant, error) {
+	out := &wire.AcquireLockResponse{}
+	request := call{method: "/tenure.v1.Locks/Acquire", in: in, out: out, trace: &a.attempts}
+	in.WaitMs = proto.Int64(0)
+	// A broken connection must not cost the place in the queue.
+	if in.KeepPlace = giveUp.until() > 0; in.KeepPlace {
+		request.wait = func() time.Duration {
+			span := min(max(giveUp.until(), time.Millisecond), waitAtOnce)
+			in.WaitMs = proto.Int64(roundUp(span, time.Millisecond))
+			return span
+		}
+	}
+
+	for grace := overdueAfter; ; {
+		err := requestUnlessOverdue(ctx, a, request, grace)
+		switch {
+		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
-		case left > 0 && (errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUnknown)):
+		case err == errOverdue:
+			grace *= 2
+			continue
+		case isOutage(err) && giveUp.until() > 0:
+			sleep(ctx, min(giveUp.until(), outagePause))
 			continue
 		case err != nil:
 			return nil, err
-		case out.GetOutcome() == wire.AcquireLockResponse_GRANTED:
+		case len(out.GetGrants()) > 0:
 			return out.GetGrants(), nil
-		case out.GetOutcome() == wire.AcquireLockResponse_QUEUED && (l.wait == nil || left > span):
+		case out.GetOutcome() == wire.AcquireLockResponse_QUEUED && giveUp.until() > 0:
 			continue
+		case !in.KeepPlace && !a.attempts.uncertain:
+			// The only attempt was refused, so there is nothing to give back.
+			a.release = func() (bool, error) { return true, nil }
 		}
-		return nil, fmt.Errorf("%w: %s is not free", ErrBusy, strings.Join(place.names, ", "))
+		return nil, &busyError{a.name(), out.GetObstacle()}
 	}
 }
 
-// place is a place in the queue, or a grant.
-type place struct {
-	client  *Client
-	session *Session
-	names   []string
-	owner   string
-}
-
-// leave gives the place up. If no member answers, this goes on in the background.
-func (p *place) leave() {
-	if !p.leaveOnce() {
-		go p.leaveAtLast()
+// requestUnlessOverdue sends a request, and abandons it if it waits although the acquisition does not.
+func requestUnlessOverdue(ctx context.Context, a *acquisition, request call, grace time.Duration) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	if request.wait != nil {
+		go func() {
+			if await(ctx, a.stoppedWaiting, forever) && sleep(ctx, grace) {
+				cancel(errOverdue)
+			}
+		}()
 	}
-}
-
-// leaveOnce returns false if no member answered.
-func (p *place) leaveOnce() bool {
-	in := &wire.LeaveLockRequest{Names: p.names, SessionId: p.session.id, OwnerId: p.owner}
-	leaving := call{method: "/tenure.v1.Locks/Leave", in: in, out: &wire.LeaveLockResponse{}}
-	err := p.client.do(context.Background(), leaving)
-	return !errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrUnknown)
-}
-
-func (p *place) leaveAtLast() {
-	var pauses backoff
-	for p.session.atServer() > 0 && !p.leaveOnce() {
-		sleep(context.Background(), pauses.pause())
-	}
+	return a.session.request(ctx, request)
 }
 
 // Locked is a lock that is held.
 type Locked struct {
 	*Held
-	place  *place
 	grants []*wire.LockGrant
-	asked  chan string
-	stop   context.CancelFunc
 }
 
-func newLocked(place *place, grants []*wire.LockGrant) *Locked {
+func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.LockGrant) *Locked {
 	var guards []*wire.Guard
 	for _, grant := range grants {
 		guards = append(guards, grant.GetGuard())
+		if a.id == 0 {
+			go a.followLock(grant.GetName(), request.GetOwnerId())
+		}
 	}
-	ctx, stop := context.WithCancel(context.Background())
-	held := hold(place.client, place.session, grants[0].GetToken(), guards...)
-	l := &Locked{held, place, grants, make(chan string, 1), stop}
-	for _, name := range place.names {
-		go l.follow(ctx, name)
+
+	if len(grants) == 1 {
+		a.release = func() (bool, error) {
+			in := &wire.ReleaseLockRequest{
+				Name: grants[0].GetName(), Token: a.token,
+				SessionId: a.session.id, OwnerId: request.GetOwnerId(), AcquisitionId: a.id,
+			}
+			out := &wire.ReleaseLockResponse{}
+			err := a.session.client.do(context.Background(), call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
+			return out.GetOutcome() == wire.ReleaseLockResponse_RELEASED, err
+		}
 	}
-	return l
+	return &Locked{hold(a, request.GetLocks(), guards...), grants}
 }
 
 // Tokens returns the token of each lock, by name.
@@ -225,63 +282,15 @@ func (l *Locked) Tokens() map[string]int64 {
 }
 
 // ReleaseRequested receives a reason when another client asks for the lock. The holder decides.
-func (l *Locked) ReleaseRequested() <-chan string { return l.asked }
+func (l *Locked) ReleaseRequested() <-chan string { return l.acquisition.asked }
 
-// Release releases this grant, and never a later one. It may be called twice. If no member answers,
-// this goes on in the background while the session lasts.
+// Release releases this grant, and never a later one. After a loss it lets successors start without
+// waiting for the rest of the TTL. It may be called twice. If no member answers, it returns the error
+// and goes on in the background while the session lasts.
 func (l *Locked) Release() error {
-	l.stop()
-	if l.Check() != nil {
-		return nil
+	wasValid := l.Check() == nil
+	if err := l.acquisition.endAndWait(); wasValid {
+		return err
 	}
-	l.loss.set("it was released")
-	if len(l.grants) > 1 {
-		l.place.leave()
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), l.client.timeout)
-	defer cancel()
-	in := &wire.ReleaseLockRequest{
-		Name: l.place.names[0], Token: l.token, SessionId: l.session.id, OwnerId: l.place.owner,
-	}
-	err := l.client.do(ctx, call{method: "/tenure.v1.Locks/Release", in: in, out: &wire.ReleaseLockResponse{}})
-	if err != nil {
-		go l.place.leaveAtLast()
-	}
-	return err
-}
-
-func (l *Locked) follow(ctx context.Context, name string) {
-	if !sleep(ctx, followAfter) {
-		return
-	}
-	events := &feed[*wire.LockEvent]{
-		client: l.client,
-		method: "/tenure.v1.Locks/Follow",
-		question: func() protoMessage {
-			return &wire.FollowLockRequest{Name: name, SessionId: l.session.id, OwnerId: l.place.owner}
-		},
-		message: func() *wire.LockEvent { return &wire.LockEvent{} },
-	}
-	defer events.close()
-	for {
-		event, err := events.next(ctx)
-		if ctx.Err() != nil {
-			return
-		}
-		if err != nil {
-			l.loss.set(err.Error())
-			return
-		}
-		if asked := event.GetReleaseRequested(); asked != nil {
-			select {
-			case l.asked <- asked.GetReason():
-			default:
-			}
-		}
-		if ended := event.GetEnded(); ended != nil {
-			l.loss.set(strings.TrimSpace(strings.ToLower(ended.GetHow().String()) + " " + ended.GetReason()))
-			return
-		}
-	}
+	return nil
 }

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"os"
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
@@ -41,18 +43,20 @@ type Instance struct {
 	Version string
 	// Weight is the share of the traffic relative to other instances; 0 stands for 100.
 	Weight uint32
-	// TTL is how long the instance counts as alive after a heartbeat; 0: what the service says.
+	// TTL is how long the instance counts as alive after a heartbeat, rounded up to whole seconds;
+	// 0: what the service says.
 	TTL time.Duration
 	// Takeover replaces an instance with the same ID that still counts as alive.
 	Takeover bool
 	// Check, if it is set, is called every CheckEvery, or every 5 s. The instance is sent no work
 	// until a call has returned nil, and no more after three in a row have failed or taken over 2 s.
+	// A panic counts as a failure.
 	Check      func(context.Context) error
 	CheckEvery time.Duration
 }
 
-// Registered is an instance of this process. Others can find it until it is deregistered or the
-// process ends.
+// Registered is an instance of this process. Others can find it until it is deregistered, the
+// client is closed or the process ends.
 type Registered struct {
 	client       *Client
 	registration *wire.Registration
@@ -76,7 +80,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	registration := &wire.Registration{
 		Service: instance.Service, Id: instance.ID, Incarnation: time.Now().UnixMilli(),
 		Labels: instance.Labels, Zone: instance.Zone, Version: instance.Version,
-		TtlS: int64(instance.TTL / time.Second),
+		TtlS: roundUp(instance.TTL, time.Second),
 	}
 	if instance.Port != 0 {
 		registration.Endpoints = []*wire.Endpoint{{Host: host, Port: uint32(instance.Port)}}
@@ -84,7 +88,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	if instance.Weight != 0 {
 		registration.Weight = proto.Uint32(instance.Weight)
 	}
-	beating, stop := context.WithCancel(context.Background())
+	beating, stop := context.WithCancel(c.life)
 	r := &Registered{
 		client: c, registration: registration, stop: stop, changed: make(chan struct{}, 1),
 		replaced: make(chan struct{}), health: Passing,
@@ -100,6 +104,9 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 		}
 		name := told.GetOutcome().String()
 		err = &RefusedError{Reason: name, Text: fmt.Sprintf("%s of %s %s", instance.ID, instance.Service, text)}
+	}
+	if err == nil {
+		err = c.own(beating, r.Deregister)
 	}
 	if err != nil {
 		stop()
@@ -117,10 +124,41 @@ func (r *Registered) SetHealth(health Health, note string) {
 	r.lock.Lock()
 	r.health, r.note = health, note
 	r.lock.Unlock()
-	select {
-	case r.changed <- struct{}{}:
-	default:
+	offer(r.changed, struct{}{})
+}
+
+// Drain takes the instance out of the resolvers' results while it stays registered, so that it can
+// finish its work. The deadline, rounded up to whole seconds, tells others when remaining work may be
+// cut off; 0 stands for five minutes. The instance stays drained until Undrain or Deregister.
+func (r *Registered) Drain(ctx context.Context, deadline time.Duration) error {
+	drain := &wire.Drain{DeadlineS: roundUp(deadline, time.Second)}
+	return r.set(ctx, &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: drain}})
+}
+
+// Undrain lets a drained instance receive traffic again.
+func (r *Registered) Undrain(ctx context.Context) error {
+	return r.set(ctx, &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Undrain{Undrain: true}})
+}
+
+func (r *Registered) set(ctx context.Context, in *wire.SetInstanceRequest) error {
+	in.Service, in.Id = r.registration.GetService(), r.registration.GetId()
+	out := &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_NOT_REGISTERED}
+
+	// The request names no incarnation, and must not drain a process that has taken the ID over.
+	beat, err := r.sendBeat(func(beat call) error { return r.client.do(ctx, beat) })
+	if beat.GetOutcome() == wire.HeartbeatResult_ALIVE {
+		err = r.client.do(ctx, call{method: "/tenure.v1.Registry/SetInstance", in: in, out: out})
 	}
+	if err != nil || out.GetOutcome() == wire.SetInstanceResponse_SET {
+		return err
+	}
+
+	text := "this process no longer has it registered"
+	if out.GetOutcome() == wire.SetInstanceResponse_MIN_AVAILABLE {
+		text = fmt.Sprintf("only %d instances would receive traffic, fewer than the policy's min_available", out.GetRoutable())
+	}
+	text = fmt.Sprintf("cannot change instance %s of %s: %s", in.Id, in.Service, text)
+	return &RefusedError{codes.FailedPrecondition, out.GetOutcome().String(), text}
 }
 
 // Replaced is closed when another process has taken the ID. This one then sends nothing more.
@@ -134,7 +172,7 @@ func (r *Registered) Deregister(ctx context.Context) error {
 		Incarnation: r.registration.GetIncarnation(),
 	}
 	return r.client.do(ctx, call{
-		method: "/tenure.v1.Registry/Deregister", in: in, out: &wire.DeregisterResponse{},
+		method: "/tenure.v1.Registry/Deregister", in: in, out: &wire.DeregisterResponse{}, cleanup: true,
 	})
 }
 
@@ -175,11 +213,12 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 		}
 		if err != nil {
 			sleep(ctx, min(pauses.pause(), ttl/6))
-			r.SetHealth(r.current())
+			offer(r.changed, struct{}{})
 			continue
 		}
 		pauses.reset()
 		if result.GetOutcome() == wire.HeartbeatResult_SUPERSEDED {
+			r.client.log(slog.LevelWarn, "instance replaced", "service", r.registration.GetService(), "id", r.registration.GetId())
 			r.stop()
 			close(r.replaced)
 			return
@@ -190,29 +229,29 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 	}
 }
 
-func (r *Registered) current() (Health, string) {
-	health, note := r.state()
-	return Health(health), note
-}
-
-// beatOnce sends a heartbeat. If the registry has lost the instance, it registers it again.
-func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.HeartbeatResult, error) {
+func (r *Registered) sendBeat(send func(call) error) (*wire.HeartbeatResult, error) {
 	health, note := r.state()
 	in := &wire.HeartbeatRequest{Heartbeats: []*wire.Heartbeat{{
 		Service: r.registration.GetService(), Id: r.registration.GetId(),
 		Incarnation: r.registration.GetIncarnation(), Health: health, Note: note,
 	}}}
 	out := &wire.HeartbeatResponse{}
-	if err := r.client.try(ctx, call{method: "/tenure.v1.Registry/Beat", in: in, out: out}, bound); err != nil {
+	if err := send(call{method: "/tenure.v1.Registry/Beat", in: in, out: out}); err != nil {
 		return nil, err
 	}
 	if len(out.GetResults()) != 1 {
-		return nil, errors.New("the server answered another question")
+		return nil, errors.New("the response to a heartbeat has no result")
 	}
-	result := out.GetResults()[0]
+	return out.GetResults()[0], nil
+}
+
+// beatOnce sends a heartbeat. If the registry has lost the instance, it registers it again.
+func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.HeartbeatResult, error) {
+	result, err := r.sendBeat(func(beat call) error { return r.client.try(ctx, beat, bound) })
 	if result.GetOutcome() != wire.HeartbeatResult_NOT_REGISTERED {
-		return result, nil
+		return result, err
 	}
+
 	told, err := r.register(ctx, false)
 	ours := told.GetInstance().GetRegistration().GetIncarnation() == r.registration.GetIncarnation()
 	switch {

@@ -3,6 +3,7 @@ package tenure
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/resolver"
+	"google.golang.org/protobuf/proto"
 
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
@@ -33,7 +35,7 @@ func (c *Client) Resolve(ctx context.Context, service string) (*Resolver, error)
 }
 
 func (c *Client) resolve(ctx context.Context, service string, changed func()) (*Resolver, error) {
-	following, stop := context.WithCancel(context.Background())
+	following, stop := context.WithCancel(c.life)
 	r := &Resolver{stop: stop, heard: now(), changed: changed}
 	first := make(chan error, 1)
 	go r.follow(following, c, service, first)
@@ -93,37 +95,24 @@ func (r *Resolver) Close() { r.stop() }
 func (r *Resolver) follow(ctx context.Context, c *Client, service string, first chan<- error) {
 	var after int64
 	var snapshot map[string]Instance
-	events := &feed[*wire.WatchInstancesResponse]{
-		client: c,
-		method: "/tenure.v1.Registry/Watch",
-		question: func() protoMessage {
-			return &wire.WatchInstancesRequest{
-				Services:      &wire.ServiceRange{Which: &wire.ServiceRange_Service{Service: service}},
-				Selector:      &wire.InstanceSelector{Routable: true},
-				AfterRevision: after,
-			}
-		},
-		message: func() *wire.WatchInstancesResponse { return &wire.WatchInstancesResponse{} },
-		opened:  func() { snapshot = map[string]Instance{} },
+	request := func() (proto.Message, error) {
+		snapshot = map[string]Instance{}
+		return &wire.WatchInstancesRequest{
+			Services:      &wire.ServiceRange{Which: &wire.ServiceRange_Service{Service: service}},
+			Selector:      &wire.InstanceSelector{Routable: true},
+			AfterRevision: after,
+		}, nil
 	}
-	defer events.close()
-	for {
-		told, err := events.next(ctx)
-		if err != nil {
-			select {
-			case first <- err:
-			default:
-			}
-			return
-		}
+
+	handle := func(told *wire.WatchInstancesResponse) error {
 		known := snapshot
 		switch event := told.GetEvent().(type) {
 		case *wire.WatchInstancesResponse_Reset_:
 			snapshot = map[string]Instance{}
-			continue
+			return nil
 		case *wire.WatchInstancesResponse_SnapshotPart_:
 			add(snapshot, event.SnapshotPart.GetInstances())
-			continue
+			return nil
 		case *wire.WatchInstancesResponse_SnapshotEnd_:
 			after, snapshot = event.SnapshotEnd.GetRevision(), nil
 		case *wire.WatchInstancesResponse_Delta_:
@@ -134,15 +123,27 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 			}
 		case *wire.WatchInstancesResponse_Bookmark_:
 			known, after = r.known, event.Bookmark.GetRevision()
+		default:
+			return nil
 		}
 		r.lock.Lock()
 		r.known, r.heard = known, now()
 		r.lock.Unlock()
 		r.changed()
-		select {
-		case first <- nil:
-		default:
+		offer(first, nil)
+		return nil
+	}
+
+	// A refusal ends Resolve, but not a resolver in use: a permission, for example, may come back.
+	events := stream[wire.WatchInstancesResponse]{method: "/tenure.v1.Registry/Watch", request: request, handle: handle}
+	for {
+		err := events.follow(ctx, c)
+		offer(first, err)
+		if !sleep(ctx, c.idleInterval) {
+			return
 		}
+		c.log(slog.LevelWarn, "cannot follow the service; its instances may be outdated", "service", service, "error", err)
+		after = 0
 	}
 }
 
@@ -173,15 +174,10 @@ func (b builder) Build(target resolver.Target, connection resolver.ClientConn, _
 	if service == "" {
 		return nil, errors.New("the target names no service; write tenure:///SERVICE")
 	}
-	ctx, stop := context.WithCancel(context.Background())
+	ctx, stop := context.WithCancel(b.client.life)
 	go func() {
 		changed := make(chan struct{}, 1)
-		found, err := b.client.resolve(ctx, service, func() {
-			select {
-			case changed <- struct{}{}:
-			default:
-			}
-		})
+		found, err := b.client.resolve(ctx, service, func() { offer(changed, struct{}{}) })
 		if err != nil {
 			connection.ReportError(err)
 			return

@@ -1,12 +1,18 @@
+// Sessions and leases, and their renewal.
+
 package tenure
 
 import (
 	"context"
 	"crypto/rand"
-	"encoding/binary"
-	"encoding/hex"
 	"errors"
+	"log/slog"
+	"maps"
 	mathrand "math/rand/v2"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -16,80 +22,77 @@ import (
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
 
-const notRenewed = "no renewal was confirmed in time"
+// Reasons of a LostError.
+const (
+	notRenewed   = "no renewal was confirmed in time"
+	serverEnded  = "the server ended it"
+	clientClosed = "it was closed with its client"
+)
 
-// loss tells once that something has ended, and why.
-type loss struct {
-	once   sync.Once
-	done   chan struct{}
-	reason string
-}
-
-func newLoss() *loss { return &loss{done: make(chan struct{})} }
-
-func (l *loss) set(reason string) {
-	l.once.Do(func() {
-		l.reason = reason
-		close(l.done)
-	})
-}
-
-func (l *loss) err() error {
-	select {
-	case <-l.done:
-		return &LostError{l.reason}
-	default:
-		return nil
-	}
-}
+// labelsMax is the server's limit for the number of labels.
+const labelsMax = 32
 
 // Session is a lease that is renewed until it is closed or lost.
 type Session struct {
 	client *Client
 	id     int64
-	// isLease: the server has no sessions, or only a lease was asked for.
+	// isLease: only an etcd lease was asked for.
 	isLease bool
-	stop    context.CancelFunc
-	loss    *loss
-	lock    sync.Mutex
-	times   deadline
+	// life ends with a LostError.
+	life    context.Context
+	endLife context.CancelCauseFunc
+
+	// lock makes a renewal's report and its TTL take effect together.
+	lock  sync.Mutex
+	times deadline
+	ledger
 }
 
-// Lease grants a lease and renews it until it is closed. It works with every etcd v3 server.
+// Lease grants a lease and renews it until it or the client is closed. The TTL is rounded up to whole
+// seconds. It works with every etcd v3 server.
 func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Session, error) {
-	sent := now()
+	started := now()
+	var attempts trace
 	// The ID is chosen here, so that a repeated request grants no second lease.
-	id := randomID()
-	in := &etcd.LeaseGrantRequest{ID: id, TTL: max(int64(ttl/time.Second), 1)}
+	in := &etcd.LeaseGrantRequest{ID: randomID(), TTL: max(roundUp(ttl, time.Second), 1)}
 	out := &etcd.LeaseGrantResponse{}
-	err := c.do(ctx, call{method: "/etcdserverpb.Lease/LeaseGrant", in: in, out: out})
-	var refused *RefusedError
-	if errors.As(err, &refused) && refused.Text == "etcdserver: lease already exists" {
-		out.TTL, err = in.TTL, nil
+	err := c.do(ctx, call{method: "/etcdserverpb.Lease/LeaseGrant", in: in, out: out, trace: &attempts})
+	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Text == "etcdserver: lease already exists" {
+		out.TTL, attempts.sent, err = in.TTL, started, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	return c.adopt(id, out.TTL, sent, true), nil
-}
 
-func (c *Client) openSession(ctx context.Context, ttl time.Duration) (*Session, error) {
-	key := make([]byte, 16)
-	_, _ = rand.Read(key)
-	sent := now()
-	in := &wire.OpenSessionRequest{Ttl: max(int64(ttl/time.Second), 1), ClientKey: hex.EncodeToString(key)}
-	out := &wire.OpenSessionResponse{}
-	if err := c.do(ctx, call{method: "/tenure.v1.Sessions/Open", in: in, out: out}); err != nil {
+	lease := c.newSession(in.ID, out.TTL, attempts.sent)
+	lease.isLease = true
+	if err := c.own(lease.life, lease.Close); err != nil {
 		return nil, err
 	}
-	return c.adopt(out.GetSession().GetId(), out.GetSession().GetTtl(), sent, false), nil
+	go lease.renew()
+	return lease, nil
 }
 
-func (c *Client) adopt(id, ttl int64, sent moment, isLease bool) *Session {
-	ctx, stop := context.WithCancel(context.Background())
-	times := confirmed(time.Duration(ttl)*time.Second, sent, now())
-	s := &Session{client: c, id: id, isLease: isLease, stop: stop, loss: newLoss(), times: times}
-	go s.renew(ctx)
+// openSession returns a session that is not being renewed yet.
+func (c *Client) openSession() (*Session, error) {
+	var attempts trace
+	in := &wire.OpenSessionRequest{
+		Ttl: max(roundUp(c.ttl, time.Second), 1), ClientKey: rand.Text(), Labels: processLabels(),
+	}
+	out := &wire.OpenSessionResponse{}
+	if err := c.do(c.life, call{method: "/tenure.v1.Sessions/Open", in: in, out: out, trace: &attempts}); err != nil {
+		return nil, err
+	}
+
+	// A repeated Open renews the session, so the TTL counts from the last attempt.
+	session := c.newSession(out.GetSession().GetId(), out.GetSession().GetTtl(), attempts.sent)
+	session.ledger = newLedger(out.GetTracksAcquisitions())
+	return session, nil
+}
+
+func (c *Client) newSession(id, ttl int64, sent moment) *Session {
+	s := &Session{client: c, id: id, times: confirmed(time.Duration(ttl)*time.Second, sent, now())}
+	s.life, s.endLife = context.WithCancelCause(context.Background())
 	return s
 }
 
@@ -97,125 +100,184 @@ func (c *Client) adopt(id, ttl int64, sent moment, isLease bool) *Session {
 func (s *Session) ID() int64 { return s.id }
 
 // Lost is closed once the session has ended.
-func (s *Session) Lost() <-chan struct{} { return s.loss.done }
+func (s *Session) Lost() <-chan struct{} { return s.life.Done() }
 
 // Remaining returns how long everything that depends on the session may still be relied on.
 func (s *Session) Remaining() time.Duration {
-	if s.loss.err() != nil {
-		return 0
-	}
 	s.lock.Lock()
+	defer s.lock.Unlock()
+	return s.remaining()
+}
+
+// remaining ends the session if its deadline has passed. The lock must be held.
+func (s *Session) remaining() time.Duration {
 	left := s.times.stopAt().until()
-	s.lock.Unlock()
-	if left == 0 {
-		s.loss.set(notRenewed)
+	if left == 0 || s.life.Err() != nil {
+		s.lose(notRenewed)
+		return 0
 	}
 	return left
 }
 
 // Check returns a LostError if the session has ended. It sends no request.
 func (s *Session) Check() error {
-	if s.Remaining() > 0 {
-		return nil
-	}
-	return s.loss.err()
+	s.Remaining()
+	return context.Cause(s.life)
+}
+
+// lose ends the session and its grants in this process. The first reason stays.
+func (s *Session) lose(reason string) { s.endLife(&LostError{reason}) }
+
+func (s *Session) deadline() deadline {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	return s.times
 }
 
 // atServer returns the time until the server may grant to others what the session holds.
-func (s *Session) atServer() time.Duration {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	return s.times.endAt().until()
-}
+func (s *Session) atServer() time.Duration { return s.deadline().endAt().until() }
 
 // Close ends the session at once, with everything that it holds.
 func (s *Session) Close(ctx context.Context) error {
-	s.stop()
-	s.loss.set("it was closed")
-	if !s.isLease {
-		in := &wire.CloseSessionRequest{Session: s.id}
-		return s.client.do(ctx, call{method: "/tenure.v1.Sessions/Close", in: in, out: &wire.CloseSessionResponse{}})
+	s.endLife(errSessionClosed)
+
+	closing := call{
+		method: "/tenure.v1.Sessions/Close", cleanup: true,
+		in: &wire.CloseSessionRequest{Session: s.id}, out: &wire.CloseSessionResponse{},
 	}
-	in := &etcd.LeaseRevokeRequest{ID: s.id}
-	err := s.client.do(ctx, call{method: "/etcdserverpb.Lease/LeaseRevoke", in: in, out: &etcd.LeaseRevokeResponse{}})
-	var refused *RefusedError
-	if errors.As(err, &refused) && refused.Code == codes.NotFound {
+	if s.isLease {
+		closing.method = "/etcdserverpb.Lease/LeaseRevoke"
+		closing.in, closing.out = &etcd.LeaseRevokeRequest{ID: s.id}, &etcd.LeaseRevokeResponse{}
+	}
+
+	err := s.client.do(ctx, closing)
+	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Code == codes.NotFound || err == ErrClosed {
 		return nil
 	}
 	return err
 }
 
-func (s *Session) renew(ctx context.Context) {
+var errSessionClosed = &LostError{"it was closed"}
+
+// renew keeps the session alive until it is lost. Every error is retried; only the deadline or the
+// server ends the session.
+func (s *Session) renew() {
+	go func() {
+		for sleep(s.life, min(s.Remaining(), look)) {
+			// Remaining ends the session at its deadline, whatever the renewals are waiting for.
+		}
+	}()
+
 	var pauses backoff
-	for {
-		s.lock.Lock()
-		next, bound := s.times.beatAt(mathrand.Float64()), s.times.attempt()
-		s.lock.Unlock()
-		// A session that was reported as lost must not be renewed, as it would come back to life.
-		if !sleepUntil(ctx, next) || s.Remaining() == 0 {
-			return
-		}
-		sent := now()
-		ttl, reason, err := s.beat(ctx, min(bound, s.Remaining()))
-		switch {
-		case err != nil:
-			// Any error is repeated. Only the deadline ends the session.
-			if !sleep(ctx, min(pauses.pause(), s.Remaining())) {
-				return
+	for sleepUntil(s.life, s.deadline().beatAt(mathrand.Float64())) && s.Remaining() > 0 {
+		patience := s.deadline().attempt()
+		route := s.client.pool.route()
+		result := make(chan error, 1)
+		go func() { result <- s.beat() }()
+
+		select {
+		case err := <-result:
+			if err == nil {
+				pauses.reset()
+				continue
 			}
-		case ttl == 0:
-			s.loss.set(reason)
-			return
-		case s.Remaining() == 0:
-			// The confirmation may arrive too late, for example if this process was suspended.
-			return
-		default:
-			s.lock.Lock()
-			s.times = s.times.renewed(time.Duration(ttl)*time.Second, sent, now())
-			s.lock.Unlock()
-			pauses.reset()
+			s.client.setState(s, StateSuspended, err)
+			sleep(s.life, min(pauses.pause(), patience/4))
+		case <-time.After(patience):
+			// The request stays open: on a slow link, its response is the first to arrive.
+			s.client.pool.leave(route, true)
+			s.client.setState(s, StateSuspended, errSilent)
 		}
+	}
+
+	cause := context.Cause(s.life)
+	s.client.setState(s, StateLost, cause)
+	if s.isLease && cause != errSessionClosed {
+		s.client.log(slog.LevelWarn, "lease lost", "lease", strconv.FormatInt(s.id, 16), "error", cause)
 	}
 }
 
-// beat returns the new TTL, or 0 and the reason why the session has ended.
-func (s *Session) beat(ctx context.Context, bound time.Duration) (int64, string, error) {
-	if s.isLease {
-		return s.keepAlive(ctx, bound)
-	}
-	in, out := &wire.BeatRequest{Sessions: []int64{s.id}}, &wire.BeatResponse{}
-	if err := s.client.try(ctx, call{method: "/tenure.v1.Sessions/Beat", in: in, out: out}, bound); err != nil {
-		return 0, "", err
+// beat sends one renewal and applies its response. Several may be in flight.
+func (s *Session) beat() error {
+	s.lock.Lock()
+	tracks, floor := s.tracks, s.floor
+	s.lock.Unlock()
+
+	sent := now()
+	out, err := s.sendBeat(tracks)
+	if err != nil {
+		return err
 	}
 	if len(out.GetBeats()) != 1 {
-		return 0, "", &fault{"the server answered another question", false}
+		return errors.New("the response to a renewal has no result")
 	}
-	beat := out.GetBeats()[0]
-	reason := "the server ended it"
-	if why := beat.GetEnded().GetReason(); why != "" {
-		reason += ": " + why
+
+	if err := s.confirm(out, sent, floor); err != nil {
+		return err
 	}
-	return beat.GetTtl(), reason, nil
+	s.client.setState(s, StateConnected, nil)
+	return nil
 }
 
-func (s *Session) keepAlive(ctx context.Context, bound time.Duration) (int64, string, error) {
-	ctx, cancel := context.WithTimeout(ctx, bound)
-	defer cancel()
-	renewals := &feed[*etcd.LeaseKeepAliveResponse]{
-		client:   s.client,
-		method:   "/etcdserverpb.Lease/LeaseKeepAlive",
-		question: func() protoMessage { return &etcd.LeaseKeepAliveRequest{ID: s.id} },
-		message:  func() *etcd.LeaseKeepAliveResponse { return &etcd.LeaseKeepAliveResponse{} },
-		twoWay:   true,
+func (s *Session) sendBeat(report bool) (*wire.BeatResponse, error) {
+	if s.isLease {
+		// On the wire, a stream with one request and one response is a unary call.
+		in, out := &etcd.LeaseKeepAliveRequest{ID: s.id}, &etcd.LeaseKeepAliveResponse{}
+		err := s.client.try(s.life, call{method: "/etcdserverpb.Lease/LeaseKeepAlive", in: in, out: out}, s.Remaining())
+		return &wire.BeatResponse{Beats: []*wire.Beat{{Ttl: out.GetTTL()}}}, err
 	}
-	defer renewals.close()
-	told, err := renewals.next(ctx)
-	return told.GetTTL(), "the server ended it", err
+
+	in, out := &wire.BeatRequest{Sessions: []int64{s.id}, Report: report}, &wire.BeatResponse{}
+	return out, s.client.try(s.life, call{method: "/tenure.v1.Sessions/Beat", in: in, out: out}, s.Remaining())
+}
+
+// confirm applies the response to a renewal. The floor is the session's at the time of sending.
+func (s *Session) confirm(out *wire.BeatResponse, sent moment, floor int64) error {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+
+	beat := out.GetBeats()[0]
+	switch {
+	case beat.GetTtl() <= 0:
+		s.lose(because(serverEnded, beat.GetEnded().GetReason()))
+	case !s.tracks:
+		s.tracks = out.GetTracksAcquisitions()
+	case beat.GetReport() == nil:
+		return errors.New("the response to a renewal has no report")
+	case beat.GetReport().GetRevision() < floor:
+		s.lose("the cluster has lost history")
+	default:
+		s.apply(beat.GetReport())
+	}
+
+	// The response may arrive too late, for example if this process was suspended.
+	if s.remaining() > 0 {
+		s.times = s.times.renewed(time.Duration(beat.GetTtl())*time.Second, sent, now())
+	}
+	return nil
+}
+
+// processLabels returns the labels by which tools name a holder. They omit the command's arguments,
+// which may contain secrets.
+var processLabels = sync.OnceValue(func() map[string]string {
+	host, _ := os.Hostname()
+	program, _ := os.Executable()
+	return map[string]string{
+		"host":    strings.ToValidUTF8(host, "?"),
+		"pid":     strconv.Itoa(os.Getpid()),
+		"command": strings.ToValidUTF8(filepath.Base(program), "?"),
+	}
+})
+
+// withProcessLabels adds the labels of this process to the application's, if there is room.
+func withProcessLabels(labels map[string]string) map[string]string {
+	all := maps.Clone(processLabels())
+	maps.Copy(all, labels)
+	if len(all) > labelsMax {
+		return labels
+	}
+	return all
 }
 
 // randomID returns a positive number.
-func randomID() int64 {
-	var bytes [8]byte
-	_, _ = rand.Read(bytes[:])
-	return int64(binary.BigEndian.Uint64(bytes[:])>>2) + 1
-}
+func randomID() int64 { return mathrand.Int64N(1<<62) + 1 }

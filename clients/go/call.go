@@ -1,0 +1,238 @@
+// Unary calls: retries, failover and authentication.
+
+package tenure
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+)
+
+const (
+	// attemptTimeout is the time limit for the first attempt of a call that may be repeated.
+	attemptTimeout = 3 * time.Second
+	// outagePause separates two calls of a waiter that outlasts an outage.
+	outagePause = 100 * time.Millisecond
+	// unansweredMax is how long a member is kept whose callers all give up before it responds.
+	unansweredMax = 500 * time.Millisecond
+)
+
+var errSilent = &fault{"no response in time", true}
+
+// call describes a request.
+type call struct {
+	method string
+	in     proto.Message
+	out    proto.Message
+	// wait is called before each attempt, and returns how long the server may hold the response.
+	wait func() time.Duration
+	// once: a request that may have been executed is not sent again.
+	once bool
+	// cleanup: the call gives something back, and is allowed while the client closes.
+	cleanup bool
+	trace   *trace
+}
+
+// trace records the attempts of one or more calls.
+type trace struct {
+	// sent is when the last attempt started.
+	sent moment
+	// uncertain: an attempt got no response, so the server may have executed it, or still may.
+	uncertain bool
+}
+
+func (c call) held() time.Duration {
+	if c.wait == nil {
+		return 0
+	}
+	return c.wait()
+}
+
+// do sends a request until a member answers it.
+func (c *Client) do(ctx context.Context, call call) error {
+	if !call.cleanup {
+		var cancel context.CancelFunc
+		ctx, cancel = either(ctx, c.life)
+		defer cancel()
+	}
+	record := cmp.Or(call.trace, &trace{})
+	giveUp := now().after(call.held() + c.timeout)
+	patience := min(attemptTimeout, c.timeout/time.Duration(min(len(c.pool.members), 2)))
+	var pauses backoff
+
+	for attempt := 1; ctx.Err() == nil; attempt++ {
+		bound := giveUp.until()
+		if !call.once {
+			bound = min(bound, call.held()+patience)
+		}
+		record.sent = now()
+		err := c.try(ctx, call, bound)
+		failed, isFault := errors.AsType[*fault](err)
+		if !isFault {
+			return err
+		}
+
+		record.uncertain = record.uncertain || failed.mayBeDone
+		if ctx.Err() != nil {
+			break
+		}
+		if call.once && failed.mayBeDone {
+			return failed.final(true, attempt)
+		}
+		if record.sent.elapsed() >= bound {
+			// The link may be slow rather than dead.
+			patience = min(2*patience, c.timeout)
+		}
+
+		// Pauses only after all members have failed in turn, as the next one may work.
+		var pause time.Duration
+		if attempt%len(c.pool.members) == 0 {
+			pause = pauses.pause()
+		}
+		if pause >= giveUp.until() {
+			return failed.final(record.uncertain, attempt)
+		}
+		sleep(ctx, pause)
+	}
+	return context.Cause(ctx)
+}
+
+// try sends a request to the current member once.
+func (c *Client) try(ctx context.Context, call call, bound time.Duration) error {
+	// Not a deadline: gRPC would pass that on, and the server's timer would race with this one.
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer time.AfterFunc(bound, func() { cancel(errSilent) }).Stop()
+
+	return c.attempt(ctx, call.wait != nil, func(ctx context.Context, connection *grpc.ClientConn) error {
+		return connection.Invoke(ctx, call.method, call.in, call.out)
+	})
+}
+
+// exchange is one call or stream.
+type exchange func(context.Context, *grpc.ClientConn) error
+
+// attempt runs an exchange with the current member. If the member fails, it returns a fault, and later
+// attempts go to the next one. A lasting exchange is interrupted when the client leaves its member.
+func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error {
+	route := c.pool.route()
+	connection, giveBack, err := c.pool.borrow(route.member, lasting)
+	if err != nil {
+		return err
+	}
+	defer giveBack()
+	if lasting {
+		var cancel context.CancelFunc
+		ctx, cancel = either(ctx, route.active)
+		defer cancel()
+	}
+
+	sent := now()
+	err = c.authenticated(ctx, route, connection, run)
+	failed, isFault := errors.AsType[*fault](err)
+	if !isFault {
+		route.unansweredSince.Store(0)
+		c.setState(nil, StateConnected, nil)
+		return err
+	}
+
+	silent := failed == errSilent || context.Cause(ctx) == errSilent
+	if !silent && expired(ctx) {
+		// The member is not to blame for an impatient caller, unless it never responds.
+		if lasting {
+			return failed
+		}
+		route.unansweredSince.CompareAndSwap(0, int64(sent))
+		since := moment(route.unansweredSince.Load())
+		if silent = since != 0 && since.elapsed() >= unansweredMax; !silent {
+			return failed
+		}
+	}
+
+	text := failed.text
+	if silent {
+		text = errSilent.text
+	}
+	// Behind a load balancer, only a new connection leads away from a member that is cut off. The
+	// end of a stream is no sign of that, as proxies cut idle ones.
+	suspect := silent || !lasting || !failed.mayBeDone
+	c.pool.leave(route, silent || suspect && route.since.elapsed() >= unansweredMax)
+	failed = &fault{route.address + ": " + text, failed.mayBeDone}
+	c.log(slog.LevelDebug, "request failed", "error", failed)
+	if suspect {
+		c.setState(nil, StateSuspended, failed)
+	}
+	return failed
+}
+
+// expired reports whether a context has ended. It waits for a deadline that is about to pass, since
+// the server may notice that first.
+func expired(ctx context.Context) bool {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < time.Millisecond {
+		<-ctx.Done()
+	}
+	return ctx.Err() != nil
+}
+
+// authenticated runs an exchange with the user's token, and once more if that had expired.
+func (c *Client) authenticated(ctx context.Context, route *route, connection *grpc.ClientConn, run exchange) error {
+	if c.name == "" {
+		return errorOf(run(ctx, connection))
+	}
+
+	var token *string
+	var err error
+	for range 2 {
+		if token, err = c.logIn(ctx, route, connection, token); err != nil {
+			if failed, isFault := errors.AsType[*fault](err); isFault {
+				return &fault{"cannot log in: " + failed.text, false}
+			}
+			return err
+		}
+
+		authorized := ctx
+		if *token != "" {
+			authorized = metadata.AppendToOutgoingContext(ctx, "authorization", *token)
+		}
+		if err = run(authorized, connection); !needsLogin(err) {
+			return errorOf(err)
+		}
+	}
+	return &fault{err.Error(), false}
+}
+
+// logIn returns a token other than the refused one. Concurrent callers share one login.
+func (c *Client) logIn(ctx context.Context, route *route, connection *grpc.ClientConn, refused *string) (*string, error) {
+	if token := c.token.Load(); token != refused {
+		return token, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	select {
+	case route.login <- struct{}{}:
+		defer func() { <-route.login }()
+	case <-ctx.Done():
+		return nil, errSilent
+	}
+	if token := c.token.Load(); token != refused {
+		return token, nil
+	}
+
+	in := &etcd.AuthenticateRequest{Name: c.name, Password: c.password}
+	out := &etcd.AuthenticateResponse{}
+	err := connection.Invoke(ctx, "/etcdserverpb.Auth/Authenticate", in, out)
+	if err != nil && !strings.Contains(err.Error(), "authentication is not enabled") {
+		return nil, errorOf(err)
+	}
+	c.token.Store(&out.Token)
+	return &out.Token, nil
+}

@@ -1,0 +1,178 @@
+// A session's acquisitions, and the reports that say which of them are valid.
+// docs/internals/holder-protocol.md describes the protocol.
+
+package tenure
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+)
+
+const (
+	// sequenceBits is the width of the sequence number in an acquisition ID. The slot is above it.
+	sequenceBits = 40
+	// endBatchMax is the server's limit for the IDs in one EndAcquisitions.
+	endBatchMax = 1000
+)
+
+// ledger is the part of a Session that keeps track of acquisitions, under the session's lock.
+type ledger struct {
+	// tracks: the cluster accepts acquisition IDs.
+	tracks bool
+	// tracked has the acquisitions with an ID that are not finished.
+	tracked map[int64]*acquisition
+	// finished has the last ID of each free slot.
+	finished []int64
+	slots    int64
+	// claims has the candidacies, and the last acquisition of each lock that is being ended.
+	claims map[claim]*acquisition
+
+	// revision and reported are the report with the greatest revision.
+	revision int64
+	reported map[int64]*wire.Acquisition
+	// floor is the greatest revision or token received.
+	floor    int64
+	sweeping bool
+}
+
+// claim names a lock, or an election and a candidate.
+type claim struct{ name, candidate string }
+
+func newLedger(tracks bool) ledger {
+	return ledger{tracks: tracks, tracked: map[int64]*acquisition{}, claims: map[claim]*acquisition{}}
+}
+
+// track gives an acquisition its ID. The lock must be held.
+func (s *Session) track(a *acquisition) {
+	if s.slots == 0 {
+		go s.followReports()
+	}
+
+	if last := len(s.finished) - 1; last >= 0 {
+		a.id = s.finished[last] + 1
+		s.finished = s.finished[:last]
+	} else {
+		a.id = s.slots<<sequenceBits | 1
+		s.slots++
+	}
+	s.tracked[a.id] = a
+}
+
+// apply acts on a report, unless a newer one is known. The lock must be held.
+func (s *Session) apply(report *wire.SessionReport) {
+	if report == nil || report.GetRevision() < s.revision {
+		return
+	}
+	s.revision = report.GetRevision()
+	s.floor = max(s.floor, s.revision)
+
+	var leftovers []int64
+	s.reported = make(map[int64]*wire.Acquisition, len(report.GetAcquisitions()))
+	for _, entry := range report.GetAcquisitions() {
+		s.reported[entry.GetId()] = entry
+		if s.tracked[entry.GetId()] == nil && len(leftovers) < endBatchMax {
+			leftovers = append(leftovers, entry.GetId())
+		}
+	}
+
+	for _, a := range s.tracked {
+		s.verify(a)
+	}
+	if len(leftovers) > 0 && !s.sweeping {
+		s.sweeping = true
+		go s.sweep(leftovers)
+	}
+}
+
+// verify compares a tracked acquisition with the latest report. The lock must be held.
+func (s *Session) verify(a *acquisition) {
+	entry := s.reported[a.id]
+	switch {
+	case a.token == 0:
+		if entry.GetState() != wire.Acquisition_WAITING {
+			offer(a.stoppedWaiting, struct{}{})
+		}
+	case a.token > s.revision:
+		// The grant is newer than the report.
+	case entry.GetState() != wire.Acquisition_GRANTED || entry.GetToken() != a.token:
+		a.lose(whyRevoked(entry.GetRevocation()))
+	case entry.GetHandover() != nil:
+		a.ask(entry.GetHandover(), entry.GetHandover().GetToCandidateId())
+	case entry.GetReleaseRequested() != nil:
+		a.ask(entry.GetReleaseRequested(), entry.GetReleaseRequested().GetReason())
+	default:
+		a.retract()
+	}
+}
+
+// sweep ends acquisitions that only the server still knows. After a failure, the next report lists
+// them again.
+func (s *Session) sweep(ids []int64) {
+	if err := s.client.do(s.life, s.endCall(ids...)); err != nil {
+		s.client.log(slog.LevelDebug, "cannot end finished acquisitions", "error", err)
+	}
+
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	s.sweeping = false
+}
+
+func (s *Session) endCall(ids ...int64) call {
+	in := &wire.EndAcquisitionsRequest{Session: s.id, AcquisitionIds: ids}
+	return call{method: "/tenure.v1.Sessions/EndAcquisitions", in: in, out: &wire.EndAcquisitionsResponse{}}
+}
+
+// followReports receives reports sooner than renewals would. Safety does not depend on it.
+func (s *Session) followReports() {
+	reports := stream[wire.FollowSessionResponse]{
+		method:  "/tenure.v1.Sessions/Follow",
+		request: always(&wire.FollowSessionRequest{Session: s.id}),
+		handle: func(message *wire.FollowSessionResponse) error {
+			s.lock.Lock()
+			defer s.lock.Unlock()
+			if ended := message.GetEnded(); ended != nil {
+				s.lose(because(serverEnded, ended.GetReason()))
+				return errStop
+			}
+			s.apply(message.GetReport())
+			return nil
+		},
+	}
+
+	for {
+		err := reports.follow(s.life, s.client)
+		if !sleep(s.life, s.client.idleInterval) {
+			return
+		}
+		s.client.log(slog.LevelDebug, "reopening the session's stream", "error", err)
+	}
+}
+
+// request sends a request for a grant. If the server no longer knows the session, the session is lost.
+func (s *Session) request(ctx context.Context, request call) error {
+	return s.loseIfGone(ctx, s.client.do(ctx, request))
+}
+
+func (s *Session) loseIfGone(ctx context.Context, err error) error {
+	// The cause of an ended context may be the loss of an unrelated grant.
+	if lost, ok := errors.AsType[*LostError](err); ok && ctx.Err() == nil {
+		s.lose(lost.Reason)
+	}
+	return err
+}
+
+func whyRevoked(revocation *wire.Revocation) string {
+	switch revocation.GetCause() {
+	case wire.Revocation_BROKEN:
+		return strings.TrimSpace("broken " + revocation.GetReason())
+	case wire.Revocation_DEPOSED:
+		return strings.TrimSpace("the term ended: deposed " + revocation.GetReason())
+	case wire.Revocation_KILLED:
+		return strings.TrimSpace("killed " + revocation.GetReason())
+	}
+	return serverEnded
+}

@@ -1,0 +1,170 @@
+// Connections, and the choice of the member that gets all requests.
+
+package tenure
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+)
+
+// lastingMax limits the streams and waiting calls of one connection. By default HAProxy allows 100
+// concurrent requests per connection and nginx 128; renewals must never queue behind them.
+const lastingMax = 64
+
+var errMoved = &fault{"the client switched to another connection", true}
+
+type pool struct {
+	members []*member
+
+	lock    sync.Mutex
+	current *route
+	// open includes retired connections that are still in use. It is nil once the pool is closed.
+	open map[*connection]bool
+}
+
+type member struct {
+	address     string
+	target      string
+	options     []grpc.DialOption
+	connections []*connection
+}
+
+type connection struct {
+	*grpc.ClientConn
+	users   int
+	lasting int
+	// retired makes the last user close the connection.
+	retired bool
+}
+
+// route is the period during which one member gets the requests.
+type route struct {
+	*member
+	index int
+	since moment
+	// active ends when the client leaves the member. Streams and waiting calls then move.
+	active context.Context
+	end    context.CancelCauseFunc
+	// login admits one login at a time.
+	login chan struct{}
+	// unansweredSince is when the first call since the last response was sent that its caller gave
+	// up on, or 0.
+	unansweredSince atomic.Int64
+}
+
+func newPool(members []*member) (*pool, error) {
+	p := &pool{members: members, open: map[*connection]bool{}}
+	p.routeTo(0)
+
+	for _, member := range members {
+		if err := p.add(member); err != nil {
+			p.close()
+			return nil, err
+		}
+	}
+	return p, nil
+}
+
+func (p *pool) routeTo(index int) {
+	active, end := context.WithCancelCause(context.Background())
+	p.current = &route{
+		member: p.members[index], index: index, since: now(), active: active, end: end, login: make(chan struct{}, 1),
+	}
+}
+
+// add creates a connection, which connects when it is first used.
+func (p *pool) add(member *member) error {
+	channel, err := grpc.NewClient(member.target, member.options...)
+	if err != nil {
+		return fmt.Errorf("%s: %w", member.address, err)
+	}
+
+	added := &connection{ClientConn: channel}
+	member.connections = append(member.connections, added)
+	p.open[added] = true
+	return nil
+}
+
+func (p *pool) route() *route {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	return p.current
+}
+
+// borrow returns a connection to a member, and the function that gives it back.
+func (p *pool) borrow(member *member, lasting bool) (*grpc.ClientConn, func(), error) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	if p.open == nil {
+		return nil, nil, ErrClosed
+	}
+
+	weight := 0
+	if lasting {
+		weight = 1
+	}
+	index := slices.IndexFunc(member.connections, func(c *connection) bool { return c.lasting+weight <= lastingMax })
+	if index < 0 {
+		index = len(member.connections)
+		if err := p.add(member); err != nil {
+			return nil, nil, err
+		}
+	}
+
+	borrowed := member.connections[index]
+	borrowed.users++
+	borrowed.lasting += weight
+	return borrowed.ClientConn, func() {
+		p.lock.Lock()
+		defer p.lock.Unlock()
+		borrowed.users--
+		borrowed.lasting -= weight
+		p.closeIfUnused(borrowed)
+	}, nil
+}
+
+// leave switches to the next member, unless another caller has done so. With redial, the member's
+// connections are replaced: they may be dead, or lead through a load balancer to a frozen server.
+func (p *pool) leave(from *route, redial bool) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	if p.current != from {
+		return
+	}
+
+	if redial {
+		for _, old := range from.connections {
+			old.retired = true
+			p.closeIfUnused(old)
+		}
+		from.connections = nil
+	}
+	if redial || len(p.members) > 1 {
+		p.routeTo((from.index + 1) % len(p.members))
+		from.end(errMoved)
+	}
+}
+
+func (p *pool) closeIfUnused(c *connection) {
+	if c.retired && c.users == 0 {
+		delete(p.open, c)
+		// Closing can block on a dead peer.
+		go c.Close()
+	}
+}
+
+func (p *pool) close() {
+	p.lock.Lock()
+	open := p.open
+	p.open = nil
+	p.lock.Unlock()
+
+	for connection := range open {
+		_ = connection.Close()
+	}
+}

@@ -1,0 +1,122 @@
+// Streams that are reopened when they break, fall silent, or the client leaves their member.
+
+package tenure
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+)
+
+// idleIntervalsMax is the number of idle intervals after which a stream counts as dead. Together they
+// must exceed the 10 s between the server's heartbeats.
+const idleIntervalsMax = 3
+
+// errStop is how a handler ends its stream without a failure.
+var errStop = errors.New("stop")
+
+// stream describes a stream of messages of type T.
+type stream[T any] struct {
+	method string
+	// request returns the request for each opening.
+	request func() (proto.Message, error)
+	// handle is called for each message. An error ends the stream.
+	handle func(*T) error
+	// probe is set for bidirectional streams without heartbeats. It is called after each idle interval,
+	// with their number so far, and returns true if the silence is known to hide nothing.
+	probe func(ctx context.Context, open grpc.ClientStream, intervals int) bool
+}
+
+// follow handles messages until there is a final error. It outlasts outages of any length.
+func (s stream[T]) follow(ctx context.Context, c *Client) error {
+	ctx, cancel := either(ctx, c.life)
+	defer cancel()
+
+	var pauses backoff
+	for ctx.Err() == nil {
+		opened := now()
+		err := c.attempt(ctx, true, func(ctx context.Context, connection *grpc.ClientConn) error {
+			return s.read(ctx, c, connection)
+		})
+		if err == errStop {
+			return nil
+		}
+		if _, isFault := errors.AsType[*fault](err); !isFault && !isOutage(err) {
+			return err
+		}
+
+		if opened.elapsed() > time.Second {
+			pauses.reset()
+		}
+		sleep(ctx, pauses.pause())
+	}
+	return context.Cause(ctx)
+}
+
+// read opens the stream once, and handles its messages.
+func (s stream[T]) read(ctx context.Context, c *Client, connection *grpc.ClientConn) error {
+	request, err := s.request()
+	if err != nil {
+		return err
+	}
+
+	// A member without a leader would otherwise keep sending heartbeats about outdated state.
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(ctx, "hasleader", "true"))
+	defer cancel()
+	open, err := connection.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: s.probe != nil}, s.method)
+	if err != nil {
+		return err
+	}
+	// After io.EOF, receiving returns the actual error.
+	if err := open.SendMsg(request); err != nil && err != io.EOF {
+		return err
+	}
+
+	messages := make(chan *T)
+	failure := make(chan error, 1)
+	go func() { failure <- receive(ctx, open, messages) }()
+
+	for intervals := 0; intervals < idleIntervalsMax; {
+		select {
+		case err := <-failure:
+			return err
+		case message := <-messages:
+			intervals = 0
+			c.setState(nil, StateConnected, nil)
+			if err := s.handle(message); err != nil {
+				return err
+			}
+		case <-time.After(c.idleInterval):
+			intervals++
+			if s.probe != nil && s.probe(ctx, open, intervals) {
+				intervals = 0
+			}
+		}
+	}
+	return errSilent
+}
+
+func receive[T any](ctx context.Context, open grpc.ClientStream, messages chan<- *T) error {
+	for {
+		message := new(T)
+		if err := open.RecvMsg(message); err != nil {
+			return err
+		}
+
+		select {
+		case messages <- message:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// always returns the request function of a stream whose request never changes.
+func always(request proto.Message) func() (proto.Message, error) {
+	return func() (proto.Message, error) { return request, nil }
+}
