@@ -187,7 +187,7 @@ impl Picture {
                     picture.places.insert(owner);
                 }
                 Part::Delay => picture.delayed = true,
-                Part::Broken(_) | Part::Policy => {}
+                Part::Broken(_) | Part::Revoked(_) | Part::Policy => {}
             }
         }
         picture

@@ -7,7 +7,9 @@ mod acquiring;
 mod exhaustive;
 mod failures;
 mod ground;
+mod late;
 mod looking;
 mod model;
 #[path = "../support/mod.rs"]
 mod support;
+mod tracked;

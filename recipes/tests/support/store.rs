@@ -13,6 +13,7 @@ use tenure_proto::etcdserverpb::{
     WatchResponse,
 };
 use tenure_proto::mvccpb::KeyValue;
+use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::{Cause, Change, Changes, Failure, Primitives, TimeLeft};
 use tenure_state::solo::{Memory, Settings, Solo};
 use tenure_state::{Millis, Position, Refusal, Revision, StreamId};
@@ -268,6 +269,18 @@ impl Primitives for Store {
         let answer = self.world().solo.lease_time_to_live(&request);
         let left = TimeLeft { remaining_s: answer.ttl, granted_s: answer.granted_ttl };
         Ok((answer.ttl >= 0).then_some(left))
+    }
+}
+
+impl LeaseKeys for Store {
+    async fn lease_keys(
+        &self,
+        lease: i64,
+        prefixes: &[Vec<u8>],
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        let exists = self.time_to_live(lease).await?.is_some();
+        let keys = prefixes.iter().flat_map(|prefix| self.keys(prefix)).filter(|kv| kv.lease == lease);
+        Ok(exists.then(|| (keys.collect(), self.revision())))
     }
 }
 
