@@ -95,3 +95,13 @@ export function hex(id) {
 export function word(name, prefix = "") {
   return (name ?? "").replace(prefix, "").toLowerCase().replaceAll("_", " ");
 }
+
+/**
+ * Returns the sentence to append to the result of a revocation, or "" if successors do not wait.
+ *
+ * @param {string | undefined} seconds `max_wait_s` of the response
+ * @returns {string}
+ */
+export function successorWait(seconds) {
+  return Number(seconds) > 0 ? ` Successors wait until its work has stopped, for at most ${span(Number(seconds))}.` : "";
+}

@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
 import { Excerpt, asCommand, facts, link, state, table } from "../lib/parts.js";
-import { hex, span, word } from "../lib/text.js";
+import { hex, span, successorWait, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/actions.js").Action} Action */
@@ -77,6 +77,7 @@ function published(term) {
 
 const PAUSES = {
   LOCK_DELAY: "The last leader was lost, and its delay is not over.",
+  REVOCATION: "The last term was revoked, and its leader has not confirmed that it stopped.",
   SETTLE: "Better candidates are waited for.",
   NO_CANDIDATE: "Nobody stands that can be elected.",
   NONE: "The next leader is being elected.",
@@ -229,8 +230,8 @@ function deposing({ cluster }, name, term) {
     fields: [REASON],
     run: async ({ reason }) => {
       const note = [reason, cluster.user && `by ${cluster.user}`].filter(Boolean).join(", ");
-      const { outcome } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
-      return outcome === "DEPOSED" ? `${term.leader?.id} was deposed.` : `Epoch ${term.epoch} had ended already. Nothing was done.`;
+      const { outcome, max_wait_s } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
+      return outcome === "DEPOSED" ? `${term.leader?.id} was deposed.${successorWait(max_wait_s)}` : `Epoch ${term.epoch} had ended already. Nothing was done.`;
     },
   };
 }

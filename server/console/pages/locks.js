@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
 import { Excerpt, asCommand, facts, link, state, table } from "../lib/parts.js";
-import { ago, count, hex, span, who } from "../lib/text.js";
+import { ago, count, hex, span, successorWait, who } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
@@ -74,6 +74,8 @@ function row(lock) {
  */
 function condition(lock, first) {
   if (lock.delay) return state("doubtful", `free in ${span(Number(lock.delay.remaining_s ?? -1))}, ${lock.delay.lost_owner_id} was lost`);
+  const [revoked] = lock.revoked ?? [];
+  if (revoked && !first) return state("doubtful", `revoked, waiting for ${who(revoked.labels, revoked.owner_id)} to stop`);
   if (!first) return state("idle", "changing hands");
   const more = Number(lock.holder_count) - 1;
   const others = more > 0 ? ` and ${more.toLocaleString("en")} more` : "";
@@ -197,8 +199,8 @@ function breaking(context, name, holder, { waiters = [], policy = {} }) {
     ],
     fields: [REASON],
     run: async ({ reason }) => {
-      const { broken } = await context.cluster.call("/v1/locks/break", { ...grant(context, name, holder), reason });
-      return broken ? `${holderName} does not hold the lock any more.` : `Token ${holder.token} had ended already. Nothing was done.`;
+      const { broken, max_wait_s } = await context.cluster.call("/v1/locks/break", { ...grant(context, name, holder), reason });
+      return broken ? `${holderName} does not hold the lock any more.${successorWait(max_wait_s)}` : `Token ${holder.token} had ended already. Nothing was done.`;
     },
   };
 }
@@ -247,8 +249,13 @@ export function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0)
   } else if (lock.delay) {
     const left = Math.max(0, Number(lock.delay.remaining_s ?? 0) - passed);
     parts.push(`Nobody has ${name}. ${lock.delay.lost_owner_id} was lost under it, so nobody gets it for another ${span(left)}.`);
-  } else {
+  } else if (!lock.revoked?.length) {
     parts.push(`${name} is free.`);
+  }
+  for (const holder of lock.revoked ?? []) {
+    const left = Number(holder.remaining_s ?? 0) - passed;
+    const limit = left > 0 ? `, for at most ${span(left)}` : "";
+    parts.push(`The grant of ${who(holder.labels, holder.owner_id)} was revoked. Successors wait until it has stopped${limit}.`);
   }
   const [next] = waiters;
   if (next) parts.push(`Next is ${who(next.labels, next.owner_id)}, waiting for ${ago(next.since_unix_ms)}.`);

@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below, bytes, legible, shown } from "../lib/keys.js";
 import { Excerpt, asCommand, facts, link, table } from "../lib/parts.js";
-import { ago, hex, span, who, word } from "../lib/text.js";
+import { ago, hex, span, successorWait, who, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
@@ -142,8 +142,8 @@ function killing({ cluster }, id, name, number) {
     says: `${name} loses everything that depends on its session: ${number} keys, with its locks, leads and registrations. Others have them next.`,
     fields: [REASON],
     run: async ({ reason }) => {
-      const { killed } = await cluster.call("/v1/sessions/kill", { session: id, reason, by: cluster.user || "console" });
-      return killed ? "The session has ended." : "It had ended already. Nothing was done.";
+      const { killed, max_wait_s } = await cluster.call("/v1/sessions/kill", { session: id, reason, by: cluster.user || "console" });
+      return killed ? `The session has ended.${successorWait(max_wait_s)}` : "It had ended already. Nothing was done.";
     },
   };
 }
