@@ -164,11 +164,8 @@ async fn a_server_that_is_not_there_is_named() {
     assert!(said.contains(&format!("connect to {address}")), "{said}");
 }
 
-/// Not a test: `compare` starts this test program again as the server of one side.
-#[tokio::test]
-#[ignore = "serves until killed, when told where"]
-async fn serve() {
-    let Ok(url) = std::env::var(SERVE_AT) else { return };
+/// Serves as one side of a comparison until the process is killed.
+async fn serve(url: &str) {
     let listener = TcpListener::bind(url.strip_prefix("http://").unwrap()).await.unwrap();
     let server = Server::default();
     server.state().member = std::env::var(SERVE_AS).unwrap().parse().unwrap();
@@ -177,11 +174,17 @@ async fn serve() {
 
 fn server_command() -> String {
     let program = std::env::current_exe().unwrap();
-    format!("{SERVE_AT}={{client}} {SERVE_AS}={{i}} '{}' --ignored --exact serve", program.display())
+    let test = "compare_measures_both_sides_in_every_round";
+    format!("{SERVE_AT}={{client}} {SERVE_AS}={{i}} '{}' --exact {test}", program.display())
 }
 
 #[tokio::test]
 async fn compare_measures_both_sides_in_every_round() {
+    // The servers are child processes that run this test again.
+    if let Ok(url) = std::env::var(SERVE_AT) {
+        return serve(&url).await;
+    }
+
     let mut compare =
         bench("compare --workloads put,watch --clients 4 --rounds 2 --duration 2s --warmup 10ms", "");
     let command = server_command();

@@ -42,9 +42,6 @@ fn refused(finished: &Finished, mentions: &[&str]) {
         "ended with {}:\n{stderr}",
         finished.status
     );
-    if by_etcd() {
-        return;
-    }
     assert!(!stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"), "a panic:\n{stderr}");
     let message = stderr.lines().last().unwrap_or_else(|| panic!("nothing on standard error"));
     for mention in mentions {
@@ -52,18 +49,12 @@ fn refused(finished: &Finished, mentions: &[&str]) {
     }
 }
 
-/// Returns true if the tests run against etcd. It refuses the same things with different messages,
-/// so only the exit code is compared.
-fn by_etcd() -> bool {
-    std::env::var_os("TENURE_SERVER").is_some()
-}
-
 #[test]
 fn an_unknown_flag() {
     let (_home, launch) = sound();
     let finished = run_with(&launch, "--no-such-flag", "1");
     refused(&finished, &["--no-such-flag", "--help"]);
-    assert!(by_etcd() || finished.stderr.lines().count() == 1, "more than one line:\n{}", finished.stderr);
+    assert!(finished.stderr.lines().count() == 1, "more than one line:\n{}", finished.stderr);
 }
 
 #[test]
@@ -71,7 +62,7 @@ fn a_flag_with_a_value_that_is_none() {
     let (_home, launch) = sound();
     let finished = run_with(&launch, "--heartbeat-interval", "soon");
     refused(&finished, &["heartbeat-interval", "soon"]);
-    assert!(by_etcd() || finished.stderr.lines().count() == 1, "more than one line:\n{}", finished.stderr);
+    assert!(finished.stderr.lines().count() == 1, "more than one line:\n{}", finished.stderr);
 }
 
 #[test]
@@ -120,9 +111,6 @@ fn a_peer_port_in_use() {
 /// etcd waits forever for the lock. Tenure says that another process has it.
 #[test]
 fn a_data_directory_that_another_process_has_open() {
-    if by_etcd() {
-        return;
-    }
     let mut first = Server::start();
     let (_home, mut second) = sound();
     second.data_dir = first.launch.data_dir.clone();
@@ -163,9 +151,6 @@ fn a_working_directory_that_is_gone() {
 /// A data directory of etcd must neither be treated as empty nor be changed, because it holds data.
 #[test]
 fn a_data_directory_of_etcd() {
-    if by_etcd() {
-        return;
-    }
     let (_home, launch) = sound();
     let snapshots = launch.data_dir.join("member/snap");
     std::fs::create_dir_all(&snapshots).unwrap();
@@ -192,9 +177,6 @@ fn what_else_is_in_the_data_directory_is_left_alone() {
 /// contradicts the directory is still refused, because it indicates a mix-up.
 #[test]
 fn a_data_directory_of_another_cluster() {
-    if by_etcd() {
-        return;
-    }
     let mut first = Server::start();
     first.stop();
     let mut launch = first.launch.clone();

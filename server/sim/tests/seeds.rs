@@ -35,18 +35,26 @@ fn three_members_among_faults() {
     all_hold(101..=104, 3);
 }
 
-/// A seed repeats regardless of other simulations in the process and of the machine's speed. With
-/// several members, the order in which the runtime wakes waiters matters. It follows from the seed
-/// only in builds made by `cargo sim-test`, so other builds test a single member.
 #[test]
 fn a_seed_repeats() {
+    assert_repeatable(&[(7, 1)]);
+}
+
+/// With several members, the order in which the runtime wakes waiters matters. Seed 303 would
+/// depend on the system time, and seed 202 on the order in which a runtime drops its tasks.
+#[test]
+#[cfg_attr(not(tokio_unstable), ignore = "needs a seeded runtime: run `cargo sim-test`")]
+fn a_seed_repeats_with_several_members() {
+    assert_repeatable(&[(303, 3), (202, 5)]);
+}
+
+/// Checks that each pair of seed and cluster size gives the same result regardless of other
+/// simulations in the process and of the machine's speed.
+fn assert_repeatable(seeds: &[(u64, usize)]) {
     fn dawdle(_: u64, _: &str) {
         // Longer than the second for which the HTTP/2 library keeps a reset stream.
         thread::sleep(Duration::from_millis(1_100));
     }
-    // Seed 303 would depend on the system time, and seed 202 on the order in which a runtime drops
-    // its tasks.
-    let seeds: &[(u64, usize)] = if cfg!(tokio_unstable) { &[(7, 1), (303, 3), (202, 5)] } else { &[(7, 1)] };
     for &(seed, members) in seeds {
         let plan = plan(seed, members, 5_000);
         let first = lived(plan.clone()).unwrap();

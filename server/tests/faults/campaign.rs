@@ -15,7 +15,7 @@ use crate::caller::connect;
 use crate::check::{self, Finding, Law, Verdict};
 use crate::chronicle::{Change, Chronicle};
 use crate::cluster::{Cluster, Design};
-use crate::fault::Fault;
+use crate::fault::{Fault, facilities};
 use crate::history::Recorder;
 use crate::load::{Load, open};
 use crate::probe::{all_serve, leader};
@@ -30,25 +30,24 @@ pub struct Plan {
     pub design: Design,
     pub seed: u64,
     pub faults: Vec<Fault>,
-    /// Duration of each fault: longer than an election and than the shortest lease.
+    /// Duration of each fault: longer than an election and than the shortest lease. Without faults,
+    /// the load runs for this long.
     pub lasting: Duration,
 }
 
 /// Result of a campaign.
 pub struct Report {
     pub verdict: Verdict,
-    /// Faults that this machine or cluster does not support, each with the reason.
-    pub left_out: Vec<(Fault, String)>,
     pub done: usize,
 }
 
 pub async fn run(plan: &Plan) -> Report {
     let mut chance = StdRng::seed_from_u64(plan.seed);
-    let mut cluster = Cluster::start(&plan.design);
+    let mut cluster = Cluster::start(&plan.design, &facilities(&plan.faults));
     let size = cluster.members.len();
     let recorder = Arc::new(Recorder::start());
     let mut findings = Vec::new();
-    let mut report = Report { verdict: Verdict::default(), left_out: Vec::new(), done: 0 };
+    let mut report = Report { verdict: Verdict::default(), done: 0 };
     if let Err(finding) = all_serve(&mut cluster).await {
         cluster.keep_logs(plan.seed);
         report.verdict.findings.push(finding);
@@ -56,12 +55,11 @@ pub async fn run(plan: &Plan) -> Report {
     }
     let endpoints = Arc::new(cluster.endpoints());
     let mut load = Load::start(&endpoints, &recorder, plan.seed);
+    if plan.faults.is_empty() {
+        tokio::time::sleep(plan.lasting).await;
+    }
     for fault in &plan.faults {
-        if let Some(why) = fault.impossible(&cluster) {
-            eprintln!("  NOT RUN: {fault:?} on {size}: {why}");
-            report.left_out.push((*fault, why));
-            continue;
-        }
+        assert!(fault.applies_to(size), "{fault:?} needs more than one member");
         tokio::time::sleep(CALM).await;
         let (began, before) = (Instant::now(), recorder.operations());
         let leader = leader(&endpoints).await.unwrap_or(0);

@@ -17,6 +17,18 @@ use tenure_harness::{Deadline, Launch};
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
+
+/// A feature of the machine that only some faults need.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Facility {
+    /// A network namespace for each member. Needs root.
+    Network,
+    /// A file system for each member. Needs root.
+    Volumes,
+    /// A wall clock for each member. Needs libfaketime.
+    Clocks,
+}
+
 /// Parameters of a cluster.
 #[derive(Clone)]
 pub struct Design {
@@ -26,23 +38,18 @@ pub struct Design {
     pub guests: usize,
     /// Additional environment variables of the members.
     pub environment: Vec<(String, String)>,
-    /// Gives each member its own file system.
-    pub volumes: bool,
 }
 
 pub struct Cluster {
     pub members: Vec<Member>,
-    /// `Err` with the reason if this machine cannot create a network. The members then listen on
-    /// loopback.
-    pub network: Result<Network, String>,
-    /// `Err` with the reason if the members' time of day cannot be changed.
-    pub clocks: Result<(), String>,
+    /// The virtual network, or `None` if the members listen on loopback.
+    pub network: Option<Network>,
     _home: TempDir,
 }
 
 pub struct Member {
     pub endpoint: String,
-    pub volume: Result<Volume, String>,
+    pub volume: Option<Volume>,
     program: PathBuf,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
@@ -56,17 +63,25 @@ pub struct Member {
 
 impl Cluster {
     /// Creates the network and the disks, and starts all members without waiting for them.
-    pub fn start(design: &Design) -> Cluster {
+    ///
+    /// # Panics
+    /// Panics if this machine lacks one of `facilities`, so that no fault is silently left out.
+    pub fn start(design: &Design, facilities: &[Facility]) -> Cluster {
         let home = tempfile::tempdir().expect("a temporary directory");
-        let network = Network::new(design.members + design.guests);
-        let clocks = try_faketime(home.path());
+        let hosts = design.members + design.guests;
+        let network = facilities.contains(&Facility::Network).then(|| require(Network::new(hosts)));
+        let clocks = facilities.contains(&Facility::Clocks);
+        if clocks {
+            require(try_faketime(home.path()));
+        }
+
         let addresses: Vec<(String, String)> = (0..design.members)
             .map(|number| match &network {
-                Ok(network) => {
+                Some(network) => {
                     let address = network.address(number);
                     (format!("http://{address}:{CLIENT_PORT}"), format!("http://{address}:{PEER_PORT}"))
                 }
-                Err(_) => {
+                None => {
                     let ports = Launch::alone(design.program.clone(), home.path());
                     (ports.endpoint(), ports.peer_url())
                 }
@@ -79,15 +94,12 @@ impl Cluster {
         for (number, (client, peer)) in addresses.iter().enumerate() {
             let own = home.path().join(format!("m{number}"));
             std::fs::create_dir(&own).expect("our own directory");
-            let volume = match design.volumes {
-                true => Volume::new(&own),
-                false => Err("not asked for".to_owned()),
-            };
+            let volume = facilities.contains(&Facility::Volumes).then(|| require(Volume::new(&own)));
             let data = volume.as_ref().map_or(&*own, Volume::path).join("data");
             let clock = own.join("clock");
             std::fs::write(&clock, "+0\n").expect("our own directory");
             let mut environment = design.environment.clone();
-            if clocks.is_ok() {
+            if clocks {
                 environment.extend(faketime(&clock));
             }
             members.push(Member {
@@ -96,14 +108,14 @@ impl Cluster {
                 program: design.program.clone(),
                 arguments: arguments(&design.program, number, &data, client, peer, &list),
                 environment,
-                space: network.as_ref().ok().map(|network| network.space(number)),
+                space: network.as_ref().map(|network| network.space(number)),
                 clock,
                 log: own.join("log"),
                 may_end: false,
                 child: None,
             });
         }
-        let mut cluster = Cluster { members, network, clocks, _home: home };
+        let mut cluster = Cluster { members, network, _home: home };
         cluster.members.iter_mut().for_each(Member::begin);
         cluster
     }
@@ -217,12 +229,18 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        if let Ok(volume) = &self.volume {
+        if let Some(volume) = &self.volume {
             volume.thaw();
         }
         self.resume();
         self.kill();
     }
+}
+
+fn require<T>(facility: Result<T, String>) -> T {
+    facility.unwrap_or_else(|error| {
+        panic!("{error}\nthis test needs root and the tools that server/tests/faults/setup.sh installs")
+    })
 }
 
 fn arguments(
@@ -267,7 +285,7 @@ fn faketime(clock: &Path) -> [(String, String); 4] {
 /// Checks that libfaketime works here: runs `date` with a shifted clock and compares the result.
 fn try_faketime(home: &Path) -> Result<(), String> {
     if !Path::new(FAKETIME).is_file() {
-        return Err("libfaketime is not installed; run server/tests/faults/setup.sh".to_owned());
+        return Err("libfaketime is not installed".to_owned());
     }
     let clock = home.join("clock");
     std::fs::write(&clock, "+1000000000\n").expect("our own directory");

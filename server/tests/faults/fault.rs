@@ -7,7 +7,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Facility};
 use crate::network::{Network, Way};
 use crate::probe::comes_back;
 
@@ -69,16 +69,22 @@ pub const ALL: &[Fault] = &[
     Fault::Several,
 ];
 
+/// Returns the facilities that a cluster must be started with for `faults`.
+pub fn facilities(faults: &[Fault]) -> Vec<Facility> {
+    faults.iter().flat_map(|fault| fault.needs()).copied().collect()
+}
+
 impl Fault {
-    /// Returns the reason if this cluster or machine does not support the fault.
-    pub fn impossible(self, cluster: &Cluster) -> Option<String> {
-        let alone = cluster.members.len() == 1;
+    /// Returns the facilities that the fault needs. Without any, it works for every user.
+    pub fn needs(self) -> &'static [Facility] {
         match self {
-            Fault::KillLeader | Fault::KillAll | Fault::PauseLeader => None,
-            Fault::KillFollower | Fault::KillMajority | Fault::PauseFollower if alone => {
-                Some("there is one member".to_owned())
-            }
-            Fault::KillFollower | Fault::KillMajority | Fault::PauseFollower | Fault::Rolling => None,
+            Fault::KillLeader
+            | Fault::KillFollower
+            | Fault::KillAll
+            | Fault::KillMajority
+            | Fault::PauseLeader
+            | Fault::PauseFollower
+            | Fault::Rolling => &[],
             Fault::CutLeader
             | Fault::CutFollower
             | Fault::CutMinority
@@ -86,18 +92,18 @@ impl Fault {
             | Fault::DeafLeader
             | Fault::Bridge
             | Fault::Loss
-            | Fault::Slow => match &cluster.network {
-                Ok(_) if alone => Some("there is one member".to_owned()),
-                Ok(_) => None,
-                Err(why) => Some(why.clone()),
-            },
-            Fault::StallDisk | Fault::FullDisk => cluster.members[0].volume.as_ref().err().cloned(),
-            Fault::ClockAhead | Fault::ClockBack => cluster.clocks.as_ref().err().cloned(),
-            Fault::Several => {
-                let network = cluster.network.as_ref().err().or(cluster.clocks.as_ref().err());
-                network.cloned().or(alone.then(|| "there is one member".to_owned()))
-            }
+            | Fault::Slow => &[Facility::Network],
+            Fault::StallDisk | Fault::FullDisk => &[Facility::Volumes],
+            Fault::ClockAhead | Fault::ClockBack => &[Facility::Clocks],
+            Fault::Several => &[Facility::Network, Facility::Clocks],
         }
+    }
+
+    /// Returns true if the fault exists in a cluster of this size.
+    pub fn applies_to(self, members: usize) -> bool {
+        let needs_followers = self.needs().contains(&Facility::Network)
+            || matches!(self, Fault::KillFollower | Fault::KillMajority | Fault::PauseFollower);
+        members > 1 || !needs_followers
     }
 
     /// Injects the fault, waits, and undoes it. `leader` is a member's number. Returns a
@@ -148,7 +154,7 @@ impl Fault {
         followers: &[usize],
         lasting: Duration,
     ) -> String {
-        let Ok(network) = &mut cluster.network else { return "no network to disturb".to_owned() };
+        let network = network_of(cluster);
         let what = match self {
             Fault::CutLeader => {
                 followers.iter().for_each(|other| network.cut(leader, *other));
@@ -198,11 +204,13 @@ impl Fault {
             }
         };
         tokio::time::sleep(lasting).await;
-        if let Ok(network) = &mut cluster.network {
-            network.heal();
-        }
+        network.heal();
         what
     }
+}
+
+fn network_of(cluster: &mut Cluster) -> &mut Network {
+    cluster.network.as_mut().expect("the cluster was started with a network")
 }
 
 fn part(network: &mut Network, some: &[usize], others: &[usize]) {
@@ -258,7 +266,7 @@ async fn pause(cluster: &mut Cluster, victim: usize, lasting: Duration) -> Strin
 
 /// Stalls the disk for short times, and finally for longer than an election takes.
 async fn stall(cluster: &mut Cluster, victim: usize, lasting: Duration, chance: &mut StdRng) -> String {
-    let Ok(volume) = &cluster.members[victim].volume else { return "no disk to stall".to_owned() };
+    let volume = cluster.members[victim].volume.as_ref().expect("the cluster was started with volumes");
     let end = tokio::time::Instant::now() + lasting / 2;
     while tokio::time::Instant::now() < end {
         volume.stall();
@@ -273,7 +281,7 @@ async fn stall(cluster: &mut Cluster, victim: usize, lasting: Duration, chance: 
 }
 
 async fn fill(cluster: &mut Cluster, victim: usize, lasting: Duration) -> String {
-    let Ok(volume) = &cluster.members[victim].volume else { return "no disk to fill".to_owned() };
+    let volume = cluster.members[victim].volume.as_ref().expect("the cluster was started with volumes");
     volume.fill();
     tokio::time::sleep(lasting).await;
     volume.free();
@@ -305,12 +313,9 @@ async fn rolling(cluster: &mut Cluster) -> String {
 async fn several(cluster: &mut Cluster, leader: usize, follower: usize, lasting: Duration) -> String {
     let members = cluster.members.len();
     cluster.members[leader].shift_clock(-3_600);
-    if let Ok(network) = &mut cluster.network {
-        for one in 0..members {
-            (0..members)
-                .filter(|other| *other != one)
-                .for_each(|other| network.set(one, other, Way::Lossy(10)));
-        }
+    let network = network_of(cluster);
+    for one in 0..members {
+        (0..members).filter(|other| *other != one).for_each(|other| network.set(one, other, Way::Lossy(10)));
     }
     tokio::time::sleep(lasting / 3).await;
     cluster.members[follower].kill();
@@ -319,9 +324,7 @@ async fn several(cluster: &mut Cluster, leader: usize, follower: usize, lasting:
     tokio::time::sleep(lasting / 3).await;
     cluster.members[leader].resume();
     cluster.members[follower].begin();
-    if let Ok(network) = &mut cluster.network {
-        network.heal();
-    }
+    network_of(cluster).heal();
     cluster.members[leader].shift_clock(0);
     format!(
         "every tenth packet lost, clock of {leader} off by an hour, {follower} killed, then {leader} stopped"

@@ -35,7 +35,17 @@ use tenure_harness::Launch;
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guarantees_hold_when_members_are_killed_or_paused() {
+    run_campaigns(|fault| fault.needs().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn a_cluster_keeps_its_promises_through_faults() {
+    run_campaigns(|_| true).await;
+}
+
+async fn run_campaigns(selected: fn(Fault) -> bool) {
     let _alone = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
     let (sizes, time) = (sizes(), time());
@@ -48,7 +58,7 @@ async fn a_cluster_keeps_its_promises_through_faults() {
             break;
         }
         let seed = seed.wrapping_add(number as u64);
-        let plan = plan(members, seed);
+        let plan = plan(members, seed, selected);
         eprintln!("campaign {number}: {members} members, seed {seed}");
         let report = campaign::run(&plan).await;
         done += report.done;
@@ -74,24 +84,20 @@ fn sizes() -> Vec<usize> {
     }
 }
 
-/// Returns the plan of one campaign: all faults in random order, or a selection of them in the
-/// short form.
-fn plan(members: usize, seed: u64) -> Plan {
+/// Returns the plan of one campaign: the faults that `TENURE_FAULTS` names, or else the selected
+/// ones of the long or short form in random order.
+fn plan(members: usize, seed: u64, selected: fn(Fault) -> bool) -> Plan {
     let mut faults = match std::env::var("TENURE_FAULTS") {
         Ok(names) => names.split(',').map(named).collect(),
         Err(_) if tenure_harness::long() => fault::ALL.to_vec(),
         Err(_) => SHORT.to_vec(),
     };
     if std::env::var_os("TENURE_FAULTS").is_none() {
+        faults.retain(|fault| selected(*fault) && fault.applies_to(members));
         faults.shuffle(&mut StdRng::seed_from_u64(seed));
     }
-    let design = Design {
-        program: Launch::program_under_test(),
-        members,
-        guests: 0,
-        environment: Vec::new(),
-        volumes: true,
-    };
+    let design =
+        Design { program: Launch::program_under_test(), members, guests: 0, environment: Vec::new() };
     let lasting = Duration::from_millis(if tenure_harness::long() { 6_000 } else { 3_000 });
     Plan { design, seed, faults, lasting }
 }
@@ -115,14 +121,10 @@ fn named(name: &str) -> Fault {
     *known.unwrap_or_else(|| panic!("TENURE_FAULTS names {name}; there are {:?}", fault::ALL))
 }
 
-/// Prints the findings and the faults that were not run. Returns the number of findings.
+/// Prints the findings and returns their number.
 fn tell(report: &Report) -> usize {
     for finding in report.verdict.findings.iter().take(20) {
         eprintln!("  FOUND {finding}");
-    }
-    let left_out: Vec<String> = report.left_out.iter().map(|(fault, _)| format!("{fault:?}")).collect();
-    if !left_out.is_empty() {
-        eprintln!("  NOT RUN here: {}", left_out.join(", "));
     }
     report.verdict.findings.len()
 }

@@ -42,7 +42,7 @@ impl Network {
     pub fn new(members: usize) -> Result<Network, String> {
         for tool in ["ip", "nft", "tc"] {
             let known = Command::new(tool).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
-            known.map_err(|error| format!("{tool}: {error}; run server/tests/faults/setup.sh"))?;
+            known.map_err(|error| format!("{tool}: {error}"))?;
         }
         clear_leftovers();
         let id = std::process::id();

@@ -22,22 +22,24 @@ async fn a_planted_acknowledgement_before_the_disk_is_found() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planted_loss_of_events_is_found() {
-    must_be_found("DropEvents", 1, &[Fault::ClockAhead], &[Law::Watch]).await;
+    must_be_found("DropEvents", 1, &[], &[Law::Watch]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn a_planted_read_of_what_is_here_is_found() {
     must_be_found("ReadLocally", 3, &[Fault::CutLeader], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn a_planted_renewal_without_proof_is_found() {
     must_be_found("RenewUnproven", 3, &[Fault::CutLeader, Fault::PauseLeader], &[Law::Lease]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planted_repetition_of_proposals_is_found() {
-    must_be_found("ApplyTwice", 3, &[Fault::ClockAhead], &[Law::Linearizability]).await;
+    must_be_found("ApplyTwice", 3, &[], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,16 +80,16 @@ fn planted(bug: &str, members: usize) -> Design {
         members,
         guests: 0,
         environment: vec![("PLANTED_BUG".to_owned(), bug.to_owned())],
-        volumes: false,
     }
 }
 
-/// Builds the server with planted bugs next to the normal one, reusing most of its build.
+/// Builds the server with planted bugs next to the normal one, reusing most of its build. With
+/// `--package`, the dependencies would get other features and be compiled again.
 fn build() -> PathBuf {
     let built = std::path::Path::new(env!("CARGO_BIN_EXE_tenured")).parent().expect("it lies in a directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
-        .args(["build", "--locked", "--quiet", "--package", "tenured", "--features", "planted"])
+        .args(["build", "--locked", "--quiet", "--workspace", "--features", "tenured/planted"])
         .args(["--example", "tenured-planted"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .env("CARGO_TARGET_DIR", built.parent().expect("profiles lie in the target directory"))

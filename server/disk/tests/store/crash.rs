@@ -54,12 +54,8 @@ fn check_prefix(store: &Store) -> u64 {
     index
 }
 
-/// The process that [`a_killed_process_leaves_a_prefix`] kills; not a test by itself. It writes
-/// without end, syncs from time to time, and records in a file which batch it has synced.
-#[test]
-fn child_writes_until_killed() {
-    let Some(dir) = std::env::var_os(DIRECTORY) else { return };
-    let dir = Path::new(&dir);
+/// Writes without end, syncs from time to time, and records in a file which batch it has synced.
+fn write_until_killed(dir: &Path) -> ! {
     let store = open(&dir.join("store"));
     let mut index = check_prefix(&store);
     loop {
@@ -76,7 +72,9 @@ fn child_writes_until_killed() {
 
 fn spawn_child(dir: &Path) -> Child {
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", "crash::child_writes_until_killed", "--test-threads=1"]).env(DIRECTORY, dir);
+    child
+        .args(["--exact", "crash::a_killed_process_leaves_a_prefix", "--test-threads=1"])
+        .env(DIRECTORY, dir);
     child.stdout(Stdio::null()).spawn().unwrap()
 }
 
@@ -88,6 +86,11 @@ fn synced(dir: &Path) -> u64 {
 /// written and merged.
 #[test]
 fn a_killed_process_leaves_a_prefix() {
+    // The child process runs this test again.
+    if let Some(dir) = std::env::var_os(DIRECTORY) {
+        write_until_killed(Path::new(&dir));
+    }
+
     let dir = TempDir::new().unwrap();
     for _round in 0..4 {
         let before = synced(dir.path());

@@ -71,7 +71,7 @@ impl Company {
             let journal = journal.to_str().expect("temporary directories have plain names").to_owned();
             let endpoints = cluster.endpoints();
             let orders = Orders { number, life: 0, seed, guarded, journal, endpoints };
-            let network = cluster.network.as_ref().ok();
+            let network = cluster.network.as_ref();
             let space = network.map(|network| network.space(cluster.members.len() + number));
             let log = home.path().join(format!("log{number}"));
             let child = start(&orders, space.as_deref(), &log);

@@ -31,8 +31,8 @@ use crate::caller::connect;
 
 /// Environment variable with the holder's parameters; see [`Orders`].
 pub const ORDERS: &str = "TENURE_HOLDER";
-/// Name of the test that the holder process runs.
-pub const NAME: &str = "honest::holder::holds_locks_when_it_is_told_to";
+/// Name of the test that calls [`run`] instead of testing if [`ORDERS`] is set.
+pub const NAME: &str = "honest::no_acknowledged_element_is_lost_with_the_guard";
 /// Shortest TTL that the servers grant at their election timeout.
 const TTL_S: i64 = 2;
 /// Time limit for one call. A killed member never responds.
@@ -56,11 +56,9 @@ pub fn key(set: usize) -> String {
     format!("set {set}")
 }
 
-/// Runs a holder if [`ORDERS`] is set. In a normal test run it does nothing.
-#[tokio::test]
-async fn holds_locks_when_it_is_told_to() {
-    let Ok(orders) = std::env::var(ORDERS) else { return };
-    let orders = Orders::parse(&orders);
+/// Runs a holder until its standard input is closed. `orders` is the value of [`ORDERS`].
+pub async fn run(orders: &str) {
+    let orders = Orders::parse(orders);
     let over = Arc::new(AtomicBool::new(false));
     let heard = over.clone();
     // The parent process closes this input to end the holder. It is also closed if the parent dies.

@@ -27,7 +27,7 @@ use tenure_proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::caller::connect;
-use crate::cluster::{Cluster, Design};
+use crate::cluster::{Cluster, Design, Facility};
 use crate::fault::Fault;
 use crate::probe::{all_serve, leader};
 use crate::{ONE_AT_A_TIME, fault};
@@ -50,10 +50,24 @@ const ANSWER_BOUND: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_element_is_lost_with_the_guard() {
+    // The holders are child processes that run this test again.
+    match std::env::var(holder::ORDERS) {
+        Ok(orders) => holder::run(&orders).await,
+        Err(_) => assert_guard_protects(&[]).await,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
+async fn guard_protects_through_partitions_and_clock_jumps() {
+    assert_guard_protects(&[Facility::Network, Facility::Clocks]).await;
+}
+
+async fn assert_guard_protects(facilities: &[Facility]) {
     let _alone = ONE_AT_A_TIME.lock().await;
     // Repeats the run until the guard has refused at least one write.
     for _ in 0..3 {
-        let verdict = run(true, time()).await;
+        let verdict = run(true, time(), facilities).await;
         assert!(verdict.lost.is_empty(), "acknowledged, and gone: {:?}", verdict.lost);
         assert!(verdict.wrong.is_empty(), "{:#?}", verdict.wrong);
         if verdict.acknowledged > 0 && verdict.refused > 0 {
@@ -68,7 +82,7 @@ async fn elements_are_lost_without_the_guard() {
     let _alone = ONE_AT_A_TIME.lock().await;
     // Repeats the run until an element is lost because a holder wrote too late.
     for _ in 0..5 {
-        if !run(false, Duration::from_secs(15)).await.lost.is_empty() {
+        if !run(false, Duration::from_secs(15), &[]).await.lost.is_empty() {
             return;
         }
     }
@@ -82,19 +96,18 @@ fn time() -> Duration {
 
 /// Lets holders add elements for `time` while they and the members are disturbed, then compares the
 /// sets with the holders' journals.
-async fn run(guarded: bool, time: Duration) -> Verdict {
+async fn run(guarded: bool, time: Duration, facilities: &[Facility]) -> Verdict {
     let seed = tenure_harness::seed();
     eprintln!("TENURE_SEED={seed}, {} the guard, for {time:?}", if guarded { "with" } else { "without" });
     let mut chance = StdRng::seed_from_u64(seed);
     let program = Launch::program_under_test();
-    let design =
-        Design { program, members: MEMBERS, guests: HOLDERS, environment: Vec::new(), volumes: false };
-    let mut cluster = Cluster::start(&design);
+    let design = Design { program, members: MEMBERS, guests: HOLDERS, environment: Vec::new() };
+    let mut cluster = Cluster::start(&design, facilities);
     all_serve(&mut cluster).await.unwrap_or_else(|finding| panic!("at the beginning {finding}"));
     let company = Company::start(&cluster, guarded, seed);
     let over = Arc::new(AtomicBool::new(false));
     let disturbing = tokio::spawn(company.disturb(over.clone(), StdRng::seed_from_u64(!seed)));
-    disturb_members(&mut cluster, &mut chance, seed, Instant::now() + time).await;
+    disturb_members(&mut cluster, facilities, &mut chance, seed, Instant::now() + time).await;
     over.store(true, Ordering::Relaxed);
     let (entries, disturbed) = disturbing.await.unwrap().finish().await;
     eprintln!("  {disturbed}");
@@ -110,22 +123,22 @@ async fn run(guarded: bool, time: Duration) -> Verdict {
     verdict
 }
 
-/// Injects all possible faults in random order until `end`. Holders may be cut off during each
-/// fault as well.
-async fn disturb_members(cluster: &mut Cluster, chance: &mut StdRng, seed: u64, end: Instant) {
+/// Injects all faults that `facilities` allow in random order until `end`. Holders may be cut off
+/// during each fault as well.
+async fn disturb_members(
+    cluster: &mut Cluster,
+    facilities: &[Facility],
+    chance: &mut StdRng,
+    seed: u64,
+    end: Instant,
+) {
     let endpoints = cluster.endpoints();
     let mut left = Vec::new();
     let mut done = 0;
     let possible: Vec<Fault> = fault::ALL
         .iter()
         .copied()
-        .filter(|fault| match fault.impossible(cluster) {
-            Some(why) => {
-                eprintln!("  NOT RUN: {fault:?}: {why}");
-                false
-            }
-            None => true,
-        })
+        .filter(|fault| fault.needs().iter().all(|facility| facilities.contains(facility)))
         .collect();
     while Instant::now() < end {
         if left.is_empty() {
@@ -137,7 +150,7 @@ async fn disturb_members(cluster: &mut Cluster, chance: &mut StdRng, seed: u64, 
         let leader = leader(&endpoints).await.unwrap_or(0);
         let cut = cut_holders(cluster, leader, chance);
         let what = fault.inflict(cluster, leader, LASTING, chance).await;
-        if let Ok(network) = &mut cluster.network {
+        if let Some(network) = &mut cluster.network {
             network.heal();
         }
         cluster.revive();
@@ -154,7 +167,7 @@ async fn disturb_members(cluster: &mut Cluster, chance: &mut StdRng, seed: u64, 
 /// In most cases, cuts one holder off from all members and another from the leader, until the
 /// network is healed.
 fn cut_holders(cluster: &mut Cluster, leader: usize, chance: &mut StdRng) -> String {
-    let Ok(network) = &mut cluster.network else { return String::new() };
+    let Some(network) = &mut cluster.network else { return String::new() };
     if chance.random_bool(0.3) {
         return String::new();
     }
