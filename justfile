@@ -5,8 +5,11 @@
 default:
     @just --list
 
-# Checks everything that must hold before a change is delivered. Changes nothing. `.ci/run` runs this first.
-check: format lint test documents licences spelling
+# Checks everything that must hold before a change is delivered. Changes nothing.
+check: static test
+
+# Runs the checks other than tests.
+static: format lint documents licences spelling
 
 # Checks one crate: format, lints, its unit tests and the workspace's own rules.
 quick crate="tenured": format
@@ -27,7 +30,7 @@ format:
 lint:
     cargo clippy --workspace --all-targets --locked -- -D warnings
 
-# Runs all tests, after fetching the etcd programs that some compare with.
+# Runs all tests that are not ignored, after fetching the etcd programs that some compare with.
 test: peers
     cargo test --workspace --locked
 

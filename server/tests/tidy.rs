@@ -302,6 +302,44 @@ fn readme_lists_every_page() {
 }
 
 #[test]
+fn ci_starts_with_the_test_commands_of_the_readme() {
+    let readme = read("README.md");
+    let section = readme.split("\n## ").find(|section| section.starts_with("Test it")).unwrap();
+    let commands: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
+    let [install, test] = commands[..] else { panic!("expected two commands, got {commands:?}") };
+    let packages = install.strip_prefix("sudo apt install ").unwrap();
+
+    let script = read(".ci/run");
+    let (_, steps) = script.split_once("\n}\n").expect("the steps follow the function `step`");
+    let steps = steps.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    assert_eq!(
+        steps.take(2).collect::<Vec<_>>(),
+        [format!("step .ci/install.sh {packages}"), format!("step sh -c '{test}'")]
+    );
+}
+
+#[test]
+fn ci_runs_every_ignored_test_that_needs_no_earlier_release() {
+    let mut exempt = BTreeSet::new();
+    for file in sources() {
+        let mut lines = file.text.lines().map(str::trim);
+        while let Some(attribute) = lines.find(|line| line.starts_with("#[ignore")) {
+            assert_ne!(attribute, "#[ignore]", "{}: give the reason for ignoring the test", file.path);
+            if attribute.contains("TENURE_EARLIER") {
+                let (name, _) = lines.find_map(|line| line.split_once("fn ")?.1.split_once('(')).unwrap();
+                exempt.insert(name.to_owned());
+            }
+        }
+    }
+
+    let script = read(".ci/run").replace("\\\n", "");
+    let step = script.lines().find_map(|line| line.strip_prefix("step cargo test --workspace -- --ignored"));
+    let filters = step.expect(".ci/run must run the ignored tests").split("--skip").map(str::trim);
+    let skipped: BTreeSet<String> = filters.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    assert_eq!(skipped, exempt, ".ci/run must skip exactly the tests that need TENURE_EARLIER");
+}
+
+#[test]
 fn links_of_documents_lead_somewhere() {
     let mut faults =
         Faults::new("link to a file of this repository, and to a heading as it is written there");
