@@ -3,8 +3,8 @@
 import pytest
 
 from tenure._deadline import Deadline
-from tenure._http import Address
 from tenure._kv import end_of_prefix
+from tenure._options import Address
 
 
 def test_a_holder_stops_before_the_server_lets_go():
@@ -26,7 +26,7 @@ def test_addresses():
     assert Address.parse("[::1]:2379").host == "::1"
     assert Address.parse("https://db1:2379/").is_tls
     assert Address.parse("unix:///run/tenure.sock").socket == "/run/tenure.sock"
-    for text in ("db1", "db1:", ":2379", "db1:0", "db1:x"):
+    for text in ("ftp://db1", "db1:", ":2379", "db1:0", "db1:x"):
         with pytest.raises(ValueError, match="HOST:PORT"):
             Address.parse(text)
 

@@ -9,20 +9,38 @@
 `tenure.aio` has the same for asyncio.
 """
 
-from ._blocking import Client, Held, Lease, Locked, Registered, Resolver, Term
-from ._election import Event, Leader
-from ._kv import Change, Compare, Delete, Get, Key, Pair, Put, TxnResult
-from ._registry import Instance
-from .errors import Busy, Compacted, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+from ._blocking import Client, Lease, Registered, Resolver
+from ._blocking_grants import Held, Locked, Term, current
+from ._election import Candidate
+from ._kv import Change, Compare, Delete, Get, Key, Listing, Pair, Put, TxnResult
+from ._lock_info import Contender, LockInfo
+from ._observer import Event, Leader
+from ._resolver import Instance
+from .errors import (
+    Busy,
+    Closed,
+    Compacted,
+    Deadlock,
+    Error,
+    Lost,
+    OutcomeUnknown,
+    Refused,
+    Stale,
+    Unavailable,
+)
 
 __version__ = "0.1.0"
 
 __all__ = [
     "Busy",
+    "Candidate",
     "Change",
     "Client",
+    "Closed",
     "Compacted",
     "Compare",
+    "Contender",
+    "Deadlock",
     "Delete",
     "Error",
     "Event",
@@ -32,6 +50,8 @@ __all__ = [
     "Key",
     "Leader",
     "Lease",
+    "Listing",
+    "LockInfo",
     "Locked",
     "Lost",
     "OutcomeUnknown",
@@ -44,4 +64,5 @@ __all__ = [
     "Term",
     "TxnResult",
     "Unavailable",
+    "current",
 ]

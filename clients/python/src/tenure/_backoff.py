@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 _FIRST = 0.05
-_MOST = 2.0
+_MOST = 1.0
 
 
 class Backoff:

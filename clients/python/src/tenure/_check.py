@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import threading
 from typing import Any, Callable
 
-from . import _clock
+from . import _clock, _threads
 
 #: Maximum length of a note about a check's result.
 _NOTE_MAX = 200
@@ -23,9 +22,11 @@ class Check:
     def __init__(self, function: Callable[[], Any], every: float, timeout: float, failures: int) -> None:
         self._function, self._every, self._timeout, self._failures = function, every, timeout, failures
         self._running: asyncio.Future[Any] | None = None
+        self._deliver = _threads.courier()
 
     async def run(self, report: Callable[[str, str], None]) -> None:
         """Check for ever, and call `report` with each new health and a note about it."""
+        self._running = None
         reported, failed = "", 0
         while True:
             began = _clock.now()
@@ -41,9 +42,15 @@ class Check:
         """Return why the check failed, or nothing if it passed."""
         if self._running is None:
             is_async = inspect.iscoroutinefunction(self._function)
-            self._running = asyncio.ensure_future(self._function()) if is_async else _call(self._function)
+            self._running = (
+                asyncio.ensure_future(self._function()) if is_async else _call(self._function, self._deliver)
+            )
         running = self._running
-        done, _ = await asyncio.wait({running}, timeout=self._timeout)
+        try:
+            done, _ = await asyncio.wait({running}, timeout=self._timeout)
+        except asyncio.CancelledError:
+            running.cancel()
+            raise
         if not done:
             # A function in a thread cannot be stopped. It is not called again before it has ended.
             if isinstance(running, asyncio.Task):
@@ -64,7 +71,7 @@ class Check:
         return "the check returned False" if result is False else ""
 
 
-def _call(function: Callable[[], Any]) -> asyncio.Future[Any]:
+def _call(function: Callable[[], Any], deliver: _threads.Courier) -> asyncio.Future[Any]:
     """Call a function that may block, in a thread that does not outlive the program."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[Any] = loop.create_future()
@@ -87,5 +94,8 @@ def _call(function: Callable[[], Any]) -> asyncio.Future[Any]:
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(finish, result, failure)
 
-    threading.Thread(target=work, name="tenure-check", daemon=True).start()
+    try:
+        deliver(lambda: _threads.start("tenure-check", work))
+    except RuntimeError as error:
+        ended.set_exception(error)
     return ended

@@ -1,288 +1,284 @@
-"""Calls to a cluster: finds a member that answers, and repeats what may be repeated."""
+"""Calls to a cluster: finds a member that responds, and retries what may be retried."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
-import os
-import ssl
-from collections.abc import AsyncGenerator, Mapping
-from dataclasses import dataclass, field
-from typing import Any
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Iterator
+from typing import Any, Callable, TypeVar
 
 from . import _clock
 from ._backoff import Backoff
-from ._http import Address, Broken, Connection, NotConnected, Stream
-from .errors import Compacted, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+from ._callbacks import log
+from ._http import Broken, NotConnected, Silent
+from ._latch import Latch, ignore_error, wait_any
+from ._options import ATTEMPT_TIMEOUT, Options
+from ._pool import Pool
+from ._responses import Fault, Message, decode, needs_login
+from .errors import Closed, Error, OutcomeUnknown, Refused, Unavailable
 
-#: A decoded JSON object, as a request or a response.
-Message = dict[str, Any]
+_Result = TypeVar("_Result")
+Probe = Callable[[], Awaitable[bool]]
 
-_DEFAULT = "127.0.0.1:2379"
-#: Codes of gRPC.
-_CANCELLED, _UNKNOWN, _DEADLINE, _NOT_FOUND, _FAILED_PRECONDITION = 1, 2, 4, 5, 9
-_ABORTED, _OUT_OF_RANGE, _INTERNAL, _UNAVAILABLE = 10, 11, 13, 14
-#: The server reports by these texts and reasons that a request was not executed.
-_NOT_DONE = ("etcdserver: no leader", "etcdserver: too many requests")
-_REASONS_NOT_DONE = ("NO_LEADER", "OVERLOADED", "NO_QUORUM")
-#: After these texts, logging in again helps.
-_LOGIN_NEEDED = ("invalid auth token", "user name is empty", "revision of auth store is old")
-
-
-class Fault(Exception):
-    """One attempt failed, and another one may succeed."""
-
-    def __init__(self, text: str, may_be_done: bool) -> None:
-        super().__init__(text)
-        #: The call may have been executed.
-        self.may_be_done = may_be_done
-
-
-@dataclass
-class Options:
-    """How to reach a cluster. What is not given comes from the environment, as for the command line."""
-
-    endpoints: str = ""
-    ca: str = ""
-    cert: str = ""
-    key: str = ""
-    #: `NAME:PASSWORD`.
-    user: str = ""
-    #: Time in seconds for a call with all its attempts, and for one attempt.
-    timeout: float = 10.0
-    attempt_timeout: float = 3.0
-
-    def __post_init__(self) -> None:
-        def given(value: str, name: str) -> str:
-            return value or os.environ.get(name, "")
-
-        self.endpoints = given(self.endpoints, "TENURE_ENDPOINTS") or _DEFAULT
-        self.ca = given(self.ca, "TENURE_CACERT")
-        self.cert = given(self.cert, "TENURE_CERT")
-        self.key = given(self.key, "TENURE_KEY")
-        self.user = given(self.user, "TENURE_USER")
-        if self.user and ":" not in self.user:
-            self.user += ":" + os.environ.get("TENURE_PASSWORD", "")
-
-    def tls(self) -> ssl.SSLContext | None:
-        """Return the settings for members with TLS, or `None` if no member has it."""
-        if "https://" not in self.endpoints:
-            return None
-        context = ssl.create_default_context(cafile=self.ca or None)
-        if self.cert:
-            context.load_cert_chain(self.cert, self.key or None)
-        return context
-
-
-@dataclass
-class _Member:
-    address: Address
-    idle: list[Connection] = field(default_factory=list)
+#: Maximum number of concurrent calls, each of which needs a connection. Renewals do not count.
+_CALLS_MAX = 32
+#: Seconds of silence after which a stream with a heartbeat every 10 s is reopened.
+_SILENCE_MAX = 13.0
+#: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
+_STREAM_HEADERS = "Grpc-Metadata-Hasleader: true\r\nGrpc-Metadata-Tenure-Heartbeat: true\r\n"
 
 
 class Cluster:
-    """The members of a cluster. Belongs to one event loop."""
+    """The members of a cluster, and the tasks that use them. Belongs to one event loop."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, on_contact: Callable[[bool], None]) -> None:
+        """`on_contact` receives whether a member responded, after each attempt."""
         self.options = options
-        addresses = [text.strip() for text in options.endpoints.split(",") if text.strip()]
-        self._members = [_Member(Address.parse(text)) for text in addresses]
-        self._tls = options.tls()
-        self._current = 0
-        self._token = ""
-        self._login: asyncio.Lock | None = None
+        self.loop = asyncio.get_running_loop()
+        self._on_contact = on_contact
+        self._members = [Pool(address, options) for address in options.addresses]
+        self._current = self._members[0]
+        self._slots = asyncio.Semaphore(_CALLS_MAX)
+        #: `None` until authenticated; empty if the cluster needs no authentication.
+        self._token: str | None = None
+        self._logins: dict[Pool, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        #: Interrupts the calls in progress.
+        self._aborted = Latch()
+        self.is_closed = False
 
-    def close(self) -> None:
-        """Close all idle connections."""
+    def spawn(self, work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
+        """Start a task that `close` cancels."""
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """End all tasks, calls and connections. Later calls work, but keep no connection."""
+        self.is_closed = True
+        self._aborted.set("closed")
+        self._aborted = Latch()
         for member in self._members:
-            for connection in member.idle:
-                connection.close()
-            member.idle.clear()
+            member.close()
+        for task in self._tasks:
+            task.cancel()
+
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=ATTEMPT_TIMEOUT)
+        # Transports close their sockets in the loop's next iteration.
+        await asyncio.sleep(0)
 
     async def call(
-        self, path: str, message: Message, *, wait: float = 0.0, repeat: bool = True, guard: str = ""
+        self,
+        path: str,
+        message: Message,
+        *,
+        wait: float = 0.0,
+        repeat: bool = True,
+        sent: list[float] | None = None,
     ) -> Message:
-        """Send a request until a member answers it.
+        """Send a request until a member responds.
 
         `wait` is the time for which the server may hold the response. Without `repeat`, a request
-        that may have been executed is not sent again.
+        that may have been executed is not sent again. The time of each sending is appended to `sent`.
         """
         give_up = _clock.now() + wait + self.options.timeout
-        backoff, attempt, may_be_done = Backoff(), 0, False
-        while True:
-            left = give_up - _clock.now()
-            bound = min(left, wait + self.options.attempt_timeout) if repeat else left
-            if not repeat:
-                # Lets the loop notice connections that members have closed. A request on one of them
-                # would have an unknown outcome for nothing.
-                await asyncio.sleep(0)
-                await asyncio.sleep(0)
-            try:
-                return await self.once(path, message, bound, guard)
-            except Fault as fault:
-                attempt += 1
-                may_be_done |= fault.may_be_done
-                if fault.may_be_done and not repeat:
-                    raise OutcomeUnknown(str(fault)) from None
-                # Pauses only after all members have failed in turn, as the next one may work.
-                pause = backoff.pause() if attempt % len(self._members) == 0 else 0.0
-                if _clock.now() + pause >= give_up:
-                    kind = OutcomeUnknown if may_be_done else Unavailable
-                    raise kind(f"{fault} (after {attempt} attempts)") from None
-            await asyncio.sleep(pause)
-
-    async def once(self, path: str, message: Message, timeout: float, guard: str = "") -> Message:
-        """Send a request to the current member once.
-
-        If the member does not answer, raise `Fault`, and let later calls go to the next one.
-        """
-        turn = self._current
-        member = self._members[turn]
-        if self.options.user and not self._token:
-            await self._log_in(member, timeout, "")
-        token = self._token
-        try:
-            connection = await self._connection(member, timeout)
-            request = self._request(member, path, message, guard)
-            status, body = await connection.ask(request, max(timeout, 0.001))
-        except (NotConnected, Broken) as error:
-            self._leave(turn)
-            raise Fault(f"{member.address.text}: {error}", isinstance(error, Broken)) from None
-        if connection.is_open:
-            member.idle.append(connection)
-        if status == 200:
-            answer: Message = json.loads(body)
-            return answer
-        refusal = _error(status, body)
-        if self._needs_login(refusal):
-            await self._log_in(member, timeout, token)
-            raise Fault(str(refusal), False)
-        if isinstance(refusal, Fault):
-            self._leave(turn)
-        raise refusal
-
-    async def feed(self, path: str, question: Message) -> AsyncGenerator[Message, None]:
-        """Yield the messages of a stream, which is opened again whenever it breaks.
-
-        An empty message marks each opening. `question` may be changed between messages, for the
-        next one.
-        """
+        # A frozen member must not use up a short time limit.
+        patience = min(ATTEMPT_TIMEOUT, self.options.timeout / min(len(self._members), 2))
+        aborted = self._aborted
         backoff = Backoff()
+        attempts = 0
+        may_be_done = False
+        failure = f"more than {_CALLS_MAX} calls are in progress"
+
         while True:
-            stream = self._stream(path, question)
             try:
-                async for told in stream:
-                    if told:
-                        backoff = Backoff()
-                    yield told
-            except Fault:
-                await asyncio.sleep(backoff.pause())
-            finally:
-                await stream.aclose()
+                # A call that waits must not delay the release that it waits for.
+                async with contextlib.AsyncExitStack() if wait else self._slots:
+                    left = give_up - _clock.now()
+                    if left <= 0 or aborted.reason:
+                        break
+                    if not repeat:
+                        # Lets the loop notice connections that members have closed. A request on one
+                        # of them would have an unknown outcome for nothing.
+                        await asyncio.sleep(0)
+                        await asyncio.sleep(0)
+                    return await self.once(path, message, left, wait + patience if repeat else left, sent)
+            except Fault as fault:
+                attempts += 1
+                may_be_done |= fault.may_be_done
+                failure = f"{fault} (after {attempts} attempts)"
+                if may_be_done and not repeat:
+                    raise OutcomeUnknown(str(fault)) from None
 
-    async def _stream(self, path: str, message: Message) -> AsyncGenerator[Message, None]:
-        """Yield an empty message, then those of a stream until it breaks. Raise `Fault` then."""
-        turn = self._current
-        member = self._members[turn]
-        if self.options.user and not self._token:
-            await self._log_in(member, self.options.attempt_timeout, "")
-        token, stream = self._token, None
+            # Pauses only after all members have failed in turn, as the next one may work.
+            if attempts % len(self._members) == 0:
+                await wait_any(aborted, timeout=min(backoff.pause(), give_up - _clock.now()))
+                patience = min(patience * 2, ATTEMPT_TIMEOUT * 2)
+
+        if may_be_done:
+            raise OutcomeUnknown(failure)
+        raise Closed if aborted.reason else Unavailable(failure)
+
+    async def once(
+        self,
+        path: str,
+        message: Message,
+        timeout: float,
+        patience: float = math.inf,
+        sent: list[float] | None = None,
+    ) -> Message:
+        """Send a request to the current member once. `patience` limits the time without any data.
+
+        If the member does not respond, raise `Fault`, and let later calls go to the next one.
+        """
+        member = self._current
+        give_up = _clock.now() + timeout
+        token = await self._authenticate(member, min(timeout, patience))
+        with self._attempt(member, token):
+            request = _request(member, path, message, token)
+            response = await self._exchange(member, request, give_up, patience, sent)
+
+        self._on_contact(True)
+        return response
+
+    @contextlib.asynccontextmanager
+    async def stream(
+        self, path: str, request: Message, silence: float = _SILENCE_MAX, probe: Probe | None = None
+    ) -> AsyncIterator[AsyncIterator[Message]]:
+        """Provide the messages of a stream that is reopened whenever it breaks.
+
+        An empty message marks each opening. `request` may be changed for the next one. A stream that
+        is quiet for `silence` seconds is reopened, unless `probe` returns true.
+        """
+        messages = self._messages(path, request, silence, probe)
         try:
-            connection = await Connection.open(member.address, self._tls, self.options.attempt_timeout)
-            request = self._request(member, path, message, "")
-            stream = await connection.ask_stream(request, self.options.attempt_timeout)
-            if stream.status != 200:
-                raise _error(stream.status, stream.first)
-            yield {}
-            while True:
-                line = await stream.next()
-                if line is None:
-                    raise Broken("the member ended the stream")
-                told = json.loads(line)
-                if "error" in told:
-                    raise _error_of(told["error"])
-                yield told["result"]
-        except (NotConnected, Broken, Fault) as error:
-            self._leave(turn)
-            raise Fault(f"{member.address.text}: {error}", True) from None
-        except Error as error:
-            if self._needs_login(error):
-                await self._log_in(member, self.options.attempt_timeout, token)
-                raise Fault(str(error), True) from None
-            raise
+            yield messages
         finally:
-            if isinstance(stream, Stream):
-                stream.close()
+            await messages.aclose()
 
-    def _leave(self, turn: int) -> None:
-        if self._current == turn:
-            self._current = (turn + 1) % len(self._members)
+    async def _messages(
+        self, path: str, request: Message, silence: float, probe: Probe | None
+    ) -> AsyncGenerator[Message, None]:
+        backoff = Backoff()
+        while not self.is_closed:
+            member = self._current
+            opened = _clock.now()
+            with contextlib.suppress(Fault), contextlib.ExitStack() as cleanup:
+                token = await self._authenticate(member, ATTEMPT_TIMEOUT)
+                cleanup.enter_context(self._attempt(member, token))
+                connection = await member.take(ATTEMPT_TIMEOUT)
+                cleanup.callback(member.give_back, connection, False)
+                member.streams.add(connection)
 
-    async def _connection(self, member: _Member, timeout: float) -> Connection:
-        while member.idle:
-            connection = member.idle.pop()
-            if connection.is_open:
-                return connection
-        return await Connection.open(member.address, self._tls, min(timeout, self.options.attempt_timeout))
+                connection.patience = ATTEMPT_TIMEOUT
+                connection.deadline = math.inf
+                status = await connection.send(_request(member, path, request, token, _STREAM_HEADERS))
+                if status != 200:
+                    decode(status, await connection.read_all())
+                self._on_contact(True)
+                yield {}
 
-    def _request(self, member: _Member, path: str, message: Mapping[str, Any], guard: str) -> bytes:
-        body = json.dumps(message, separators=(",", ":")).encode()
-        head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host}\r\nContent-Length: {len(body)}\r\n"
-        if self._token:
-            head += f"Authorization: {self._token}\r\n"
-        if guard:
-            head += "".join(f"tenure-guard: {one}\r\n" for one in guard.split("\n"))
-        return head.encode() + b"\r\n" + body
+                connection.patience = silence
+                while True:
+                    try:
+                        line = await connection.read_line()
+                    except Silent:
+                        if probe is not None and await probe():
+                            continue
+                        raise
+                    if line.strip() and (message := decode(200, line)):
+                        yield message
 
-    def _needs_login(self, error: Exception) -> bool:
-        return bool(self.options.user) and any(text in str(error) for text in _LOGIN_NEEDED)
+            if _clock.now() - opened > ATTEMPT_TIMEOUT:
+                backoff = Backoff()
+            await asyncio.sleep(backoff.pause())
+        raise Closed
 
-    async def _log_in(self, member: _Member, timeout: float, refused: str) -> None:
-        """Get a new token, unless another call has done so since `refused` was sent."""
-        if self._login is None:
-            self._login = asyncio.Lock()
-        async with self._login:
-            if self._token != refused:
-                return
-            name, _, password = self.options.user.partition(":")
-            self._token = ""
-            try:
-                connection = await self._connection(member, timeout)
-                login = {"name": name, "password": password}
-                request = self._request(member, "/v3/auth/authenticate", login, "")
-                status, body = await connection.ask(request, timeout)
-            except (NotConnected, Broken) as error:
-                self._leave(self._members.index(member))
-                raise Fault(f"{member.address.text}: {error}", False) from None
-            if status == 200:
-                self._token = json.loads(body).get("token", "")
-                return
-            refusal = _error(status, body)
-            if "authentication is not enabled" not in str(refusal):
-                raise refusal
+    async def _exchange(
+        self, member: Pool, request: bytes, give_up: float, patience: float, sent: list[float] | None
+    ) -> Message:
+        aborted = self._aborted
+        connection = await member.take(min(give_up - _clock.now(), patience))
+        try:
+            if aborted.reason:
+                raise NotConnected("the client was closed")
+            connection.patience = patience
+            connection.deadline = give_up
+            if sent is not None:
+                sent.append(_clock.now())
+            return decode(await connection.send(request), await connection.read_all())
+        finally:
+            member.give_back(connection, not self.is_closed)
+
+    @contextlib.contextmanager
+    def _attempt(self, member: Pool, token: str) -> Iterator[None]:
+        """Convert the failures that a retry can cure into `Fault`, and prepare that retry."""
+        try:
+            yield
+        except (NotConnected, Broken, Fault, Error) as error:
+            if self.options.user and needs_login(error):
+                if self._token == token:
+                    self._token = None
+                raise Fault(str(error), False) from None
+            if isinstance(error, Error):
+                raise
+
+            self._leave(member, error)
+            may_be_done = error.may_be_done if isinstance(error, Fault) else isinstance(error, Broken)
+            raise Fault(f"{member.address.text}: {error}", may_be_done) from None
+
+    def _leave(self, member: Pool, error: Exception) -> None:
+        """Send later calls, and the streams of `member`, to the next member."""
+        log.debug("request to %s failed: %s", member.address.text, error)
+        member.close_idle()
+        if member is not self._current:
+            return
+
+        self._on_contact(False)
+        self._current = self._members[(self._members.index(member) + 1) % len(self._members)]
+        if self._current is not member:
+            for connection in member.streams:
+                connection.close("the client moved to another member")
+
+    async def _authenticate(self, member: Pool, timeout: float) -> str:
+        """Return the auth token. Concurrent calls share one login, which outlives their time limits."""
+        if self._token is not None or not self.options.user:
+            return self._token or ""
+
+        login = self._logins.get(member)
+        if login is None or login.done():
+            login = self._logins[member] = self.spawn(self._log_in(member))
+            login.add_done_callback(ignore_error)
+        await asyncio.wait([login], timeout=min(timeout, ATTEMPT_TIMEOUT))
+
+        with self._attempt(member, ""):
+            if self._token is None:
+                if not login.done() or login.cancelled():
+                    raise NotConnected("no response to the authentication request")
+                login.result()
+        return self._token or ""
+
+    async def _log_in(self, member: Pool) -> None:
+        name, _, password = self.options.user.partition(":")
+        request = _request(member, "/v3/auth/authenticate", {"name": name, "password": password}, "")
+        try:
+            response = await self._exchange(member, request, math.inf, ATTEMPT_TIMEOUT * 2, None)
+        except (Broken, Fault) as error:
+            raise NotConnected(str(error)) from None
+        except Refused as error:
+            if "authentication is not enabled" not in str(error):
+                raise
+            response = {}
+        self._token = response.get("token", "")
 
 
-def _error(status: int, body: bytes) -> Exception:
-    try:
-        told = json.loads(body)
-    except ValueError:
-        text = f"HTTP status {status}: {body[:200].decode(errors='replace')}"
-        return Fault(text, True) if status >= 500 else Refused(text)
-    return _error_of(told)
-
-
-def _error_of(told: Message) -> Exception:
-    code, text = int(told.get("code") or told.get("grpc_code") or 0), str(told.get("message", ""))
-    details = told.get("details") or [{}]
-    reason = str(details[0].get("reason", ""))
-    if code in (_UNAVAILABLE, _UNKNOWN) and (text in _NOT_DONE or reason in _REASONS_NOT_DONE):
-        return Fault(text, False)
-    if code in (_UNAVAILABLE, _UNKNOWN, _DEADLINE, _CANCELLED, _INTERNAL, _ABORTED):
-        return Fault(text, True)
-    if code == _OUT_OF_RANGE and "has been compacted" in text:
-        return Compacted(text, code, reason)
-    if code == _FAILED_PRECONDITION and (reason == "STALE_TOKEN" or text.startswith("tenure: the guard")):
-        return Stale(text)
-    if code == _NOT_FOUND and reason == "SESSION_GONE":
-        return Lost(text)
-    return Refused(text, code, reason)
+def _request(member: Pool, path: str, message: Message, token: str, headers: str = "") -> bytes:
+    body = json.dumps(message, separators=(",", ":")).encode()
+    head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host_header}\r\nContent-Length: {len(body)}\r\n"
+    if token:
+        head += f"Authorization: {token}\r\n"
+    return f"{head}{headers}\r\n".encode() + body

@@ -47,7 +47,7 @@ class Deadline:
     @property
     def attempt(self) -> float:
         """Time limit for one renewal, after which another member is asked."""
-        return self.ttl / 6
+        return min(max(self.ttl / 6, self.round_trip * 2), self.ttl / 3)
 
     @property
     def stop_at(self) -> float:

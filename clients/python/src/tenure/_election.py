@@ -1,55 +1,72 @@
-"""Elections: becomes a candidate, leads for a term, and observes who leads."""
+"""Elections: becomes a candidate, and leads for a term."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import secrets
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from typing import Any, Callable
 
-from ._cluster import Cluster, Message
-from ._held import Body, Held
-from ._lock import Sessions
-from ._session import Session
-from .errors import Error, Lost, OutcomeUnknown, Stale, Unavailable
+from . import _clock
+from ._acquisition import Acquisition, acquire
+from ._backoff import Backoff
+from ._callbacks import log
+from ._feed import Feed
+from ._held import Held, Holding, enclosing
+from ._holder import HolderSession, describe_end, with_identity
+from ._latch import Latch, wait_any
+from ._observer import Event, Leader, leader_of, observe
+from ._responses import Message
+from ._scope import Scopes
+from .errors import Busy, Closed, Deadlock, Error, Lost, OutcomeUnknown, Stale, Unavailable
 
 
 @dataclass(frozen=True)
-class Leader:
-    """A term and who leads in it."""
+class Candidate:
+    """A candidate that waits to be elected."""
 
-    #: Number of the term: 1 for the election's first one.
-    epoch: int
-    token: int
-    #: ID of the candidate.
     id: str
-    #: The value that the leader published, such as its address.
     value: str
-
-
-@dataclass(frozen=True)
-class Event:
-    """What happened in an election."""
-
-    #: `started`, `ended`, `proclaimed`, `vacant`, or `gap` for terms that are no longer on record.
-    kind: str
-    epoch: int
-    #: Of `started`, `ended` and `proclaimed`. A proclaimed value has no token.
-    leader: Leader | None = None
+    priority: int
+    rank: int
+    labels: Mapping[str, str]
 
 
 class Election:
     """A named election."""
 
-    def __init__(self, cluster: Cluster, sessions: Sessions, name: str) -> None:
-        self._cluster, self._sessions, self.name = cluster, sessions, name
+    def __init__(self, scopes: Scopes, name: str) -> None:
+        self.name = name
+        self._scopes = scopes
+        self._stopped = Latch()
+        self._latest_term: Acquisition | None = None
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether a term that was won through this object is valid. Sends no request."""
+        return self._latest_term is not None and bool(self._latest_term.remaining)
 
     async def leader(self) -> Leader | None:
         """Return who leads, or `None`."""
-        told = await self._cluster.call("/v1/elections/leader", {"name": self.name})
-        return None if told.get("vacant") else _leader(told["term"])
+        response = await self._scopes.call("/v1/elections/leader", {"name": self.name})
+        return None if response.get("vacant") else leader_of(response["term"])
+
+    async def candidates(self) -> list[Candidate]:
+        """Return the waiting candidates, in the order in which they would be elected."""
+        response = await self._scopes.call("/v1/elections/leader", {"name": self.name, "detail": True})
+        return [
+            Candidate(
+                id=one["id"],
+                value=one.get("value", ""),
+                priority=int(one.get("priority", 0)),
+                rank=int(one.get("rank", 0)),
+                labels=one.get("labels", {}),
+            )
+            for one in response.get("candidates", [])
+        ]
 
     def lead(
         self,
@@ -59,226 +76,218 @@ class Election:
         priority: int = 0,
         rank: int = 0,
         labels: Mapping[str, str] | None = None,
+        wait: float | None = None,
     ) -> Candidacy:
         """Stand for election. `async with` waits until elected, and resigns at the end of its body.
 
-        The greatest priority wins, then the greatest rank, then whoever stood first.
+        The greatest priority wins, then the greatest rank, then whoever stood first. After `wait`
+        seconds, the candidate withdraws and raises `Busy`. Candidates with one ID lead in turn.
         """
-        candidate = {
-            "name": self.name,
-            "candidate_id": id or f"{socket.gethostname()}-{secrets.token_hex(4)}",
-            "priority": priority,
-            "rank": rank,
-            "labels": dict(labels or {}),
-            "value": value,
-        }
-        return Candidacy(self._cluster, self._sessions, candidate)
+        identity = id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
+        return Candidacy(self, Candidate(identity, value, priority, rank, dict(labels or {})), wait)
 
     async def run(self, lead: Callable[[Term], Awaitable[object]], value: str = "", **candidate: Any) -> None:
-        """Stand for election for ever, and call `lead` for each term. Returning from it resigns.
+        """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
 
-        The other arguments are those of `Election.lead`. An error of `lead` ends this.
+        The other arguments are those of `Election.lead`. After a lost term or an outage, the candidate
+        stands again. Any other error of `lead` ends this.
         """
-        candidate["id"] = candidate.get("id") or f"{socket.gethostname()}-{secrets.token_hex(4)}"
-        while True:
+        candidacy = self.lead(value, **candidate)
+        retry = Retry(self)
+        while not retry.is_over:
             try:
-                async with self.lead(value, **candidate) as term:
+                async with candidacy as term:
                     await lead(term)
-            except Lost:
-                continue
+            except Error as error:
+                await retry.after(error)
 
-    async def observe(self) -> AsyncGenerator[Event, None]:
-        """Yield each term and each vacancy once and in order, from the current one on."""
-        question: Message = {"name": self.name}
-        feed = self._cluster.feed("/v1/elections/observe", question)
-        # After a reconnect, the server repeats events of the latest epoch.
-        latest = (0, 0)
-        try:
-            async for told in feed:
-                event = _event(told)
-                if event is None:
-                    continue
-                if event.kind != "proclaimed":
-                    place = (event.epoch, {"started": 1, "ended": 2}.get(event.kind, 3))
-                    if place <= latest:
-                        continue
-                    latest, question["from_epoch"] = place, event.epoch
-                yield event
-        finally:
-            await feed.aclose()
+    def stop(self) -> None:
+        """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.
+
+        A term is marked as lost, and resigned when its block has ended. Safe to call from any thread.
+        """
+        self._stopped.set("the election was stopped")
+
+    def observe(self) -> Feed[Event]:
+        """Yield each term and each vacancy once and in order, from the current one on.
+
+        After a restore of the cluster, continue from its current term, whose epoch may be smaller.
+        """
+        return Feed(self._scopes, functools.partial(observe, self.name))
 
 
-class Candidacy:
-    """A candidate that stands while its `async with` waits or runs."""
+class Retry:
+    """Decides whether a `run` loop continues."""
 
-    def __init__(self, cluster: Cluster, sessions: Sessions, candidate: Message) -> None:
-        self._cluster, self._sessions, self._candidate = cluster, sessions, candidate
-        self._term: Term | None = None
-        self._body: Body | None = None
+    def __init__(self, election: Election) -> None:
+        self._name = election.name
+        self._ends = (election._stopped, election._scopes.open().closed)
+        self._backoff = Backoff()
 
-    async def stand(self) -> Term:
-        """Wait until elected. If the task is cancelled, the candidate withdraws."""
-        session = await self._sessions()
-        request = {**self._candidate, "session_id": session.id}
-        campaign = self._cluster.feed("/v1/elections/campaign", request)
-        elected = asyncio.ensure_future(_until_elected(campaign))
-        lost = asyncio.ensure_future(session.loss.wait())
-        try:
-            await asyncio.wait([elected, lost], return_when=asyncio.FIRST_COMPLETED)
-            if not elected.done():
-                raise Lost(session.loss.reason)
-            return Term(self._cluster, session, self._candidate, elected.result(), campaign)
-        except BaseException:
-            elected.cancel()
-            _in_background(_withdraw(self._cluster, request, campaign, elected))
-            raise
-        finally:
-            lost.cancel()
+    @property
+    def is_over(self) -> bool:
+        """Whether the election was stopped or the client closed."""
+        return any(end.reason for end in self._ends)
 
-    async def __aenter__(self) -> Term:
-        self._term = await self.stand()
-        self._body = Body(self._term)
-        return self._term
-
-    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        assert self._term is not None and self._body is not None
-        try:
-            self._body.leave(error)
-        finally:
-            await self._term.resign()
+    async def after(self, error: Error) -> None:
+        """Pause before the next candidacy, or raise `error` if standing again does not help."""
+        is_temporary = isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
+        if not is_temporary and not (self.is_over and isinstance(error, Closed)):
+            raise error
+        if not await wait_any(*self._ends, timeout=self._backoff.pause()):
+            log.warning("standing again in election %s: %s", self._name, error)
 
 
 class Term(Held):
     """A term that this process leads."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        session: Session,
-        candidate: Message,
-        elected: Message,
-        campaign: AsyncGenerator[Message, None],
-    ) -> None:
-        super().__init__(cluster, session, [elected])
+    def __init__(self, acquisition: Acquisition, name: str) -> None:
+        super().__init__(acquisition)
         #: Number of the term.
-        self.epoch = int(elected["epoch"])
-        self._cluster, self._candidate = cluster, candidate
+        self.epoch = int(acquisition.grants[0]["epoch"])
+        self._name = name
         self._sequence = 0
-        self._handover: list[Callable[[str], None]] = []
-        self._following = asyncio.ensure_future(self._follow(campaign))
 
-    def on_handover(self, callback: Callable[[str], None]) -> None:
+    def on_handover(self, callback: Callable[[str], object]) -> None:
         """Call `callback` with the successor's ID when a planned switchover asks for it.
 
         If the leader resigns in time, the successor leads in the same revision.
         """
-        self._handover.append(callback)
+        self._acquisition.listen(callback)
 
     async def proclaim(self, value: str) -> None:
         """Publish a new value for this leader. Raise `Stale` if the term has ended."""
         self._sequence += 1
-        request = {
-            "name": self._candidate["name"],
-            "token": self.token,
-            "seq": self._sequence,
-            "value": value,
-        }
-        told = await self._cluster.call("/v1/elections/proclaim", request)
-        if told.get("outcome") == "NOT_CURRENT":
+        request = {"name": self._name, "token": self.token, "seq": self._sequence, "value": value}
+        response = await self._acquisition.scopes.call("/v1/elections/proclaim", request)
+        if response.get("outcome") == "NOT_CURRENT":
             raise Stale("the term is over; nothing was proclaimed")
 
     async def resign(self) -> None:
-        """End the term. The next candidate leads in the same revision."""
-        self._following.cancel()
-        self.let_go()
-        if self.loss.reason or self.session.loss.reason:
-            return
-        self.loss.set("it resigned")
-        request = {"name": self._candidate["name"], "token": self.token}
-        try:
-            await self._cluster.call("/v1/elections/resign", request)
-        except (Unavailable, OutcomeUnknown, asyncio.CancelledError):
-            stood = {**self._candidate, "session_id": self.session.id}
-            _in_background(_withdraw(self._cluster, stood, None, None))
-            raise
+        """End the term. Call it when the work has stopped, also after a loss."""
+        await self._acquisition.release("it resigned", asyncio.current_task())
 
-    async def _follow(self, campaign: AsyncGenerator[Message, None]) -> None:
+
+class Candidacy(Holding[Term]):
+    """A candidate that stands while its `async with` waits or runs."""
+
+    def __init__(self, election: Election, candidate: Candidate, wait: float | None) -> None:
+        super().__init__()
+        self._election = election
+        self._candidate = candidate
+        self._wait = wait
+
+    async def stand(self) -> Term:
+        """Wait until elected. If the task is cancelled, the candidate withdraws."""
+        return await self._acquire(enclosing(asyncio.current_task()))
+
+    async def _acquire(self, around: list[Acquisition], runner: object = None) -> Term:
+        election = self._election
+        scopes = election._scopes
+        for outer in around:
+            is_same_cluster = set(outer.scopes.options.addresses) & set(scopes.options.addresses)
+            if isinstance(outer, _Campaign) and outer.name == election.name and is_same_cluster:
+                raise Deadlock(f"standing in {outer.subject} would deadlock: this thread or task leads it")
+
+        def create(session: HolderSession) -> _Campaign:
+            return _Campaign(election, self._candidate, session)
+
+        campaign = await acquire(scopes, create, scopes.ttl, self._wait, runner, election._stopped)
+        log.info("leading election %s with token %d", election.name, campaign.token)
+        election._latest_term = campaign
+        return Term(campaign, election.name)
+
+
+class _Campaign(Acquisition):
+    def __init__(self, election: Election, candidate: Candidate, session: HolderSession) -> None:
+        super().__init__(election._scopes, session, f"election {election.name}")
+        self.name = election.name
+        self._key = (election.name, candidate.id)
+        self._identity = {"name": election.name, "session_id": session.id, "candidate_id": candidate.id}
+        self._request = {
+            **self._identity,
+            "priority": candidate.priority,
+            "rank": candidate.rank,
+            "labels": with_identity(candidate.labels),
+            "value": candidate.value,
+        }
+        #: Untracked only: the term that the stream has announced.
+        self._elected: Message = {}
+
+        unsubscribe = election._stopped.on_set(self.loss.set)
+        self.stopped.on_set(lambda _: unsubscribe())
+
+    async def request(self, give_up: float) -> list[Message]:
+        await self._take_turn(give_up)
+        while True:
+            response = await self._send("/v1/elections/stand", self._request, give_up)
+            if not response:
+                continue
+
+            is_leading = response.get("outcome") == "LEADING"
+            if not is_leading and _clock.now() >= give_up:
+                leader = leader_of(response.get("term", {})).id
+                raise Busy(f"{self.name}: not elected in time" + (f"; {leader} leads" if leader else ""))
+
+            if not self.id:
+                if await self._campaign(give_up, is_leading):
+                    return [self._elected]
+            elif is_leading:
+                return [{**response["term"], "guard": response["guard"]}]
+            else:
+                await self._wait_for_report(give_up)
+
+    async def _take_turn(self, give_up: float) -> None:
+        """Wait until no other candidacy of the session has this ID, as the server knows only one."""
+        candidacies = self.session.candidacies
+        while (other := candidacies.setdefault(self._key, self)) is not self:
+            # One that is only being ended must not fail a short wait.
+            least = self.cluster.options.timeout if other.stopped.reason else 0
+            if not await wait_any(other.ended, timeout=max(give_up - _clock.now(), least)):
+                raise Busy(f"{self.name}: this client already has a candidate with the ID {self._key[1]}")
+        self.ended.on_set(lambda _: candidacies.pop(self._key))
+
+    async def _campaign(self, give_up: float, is_leading: bool) -> bool:
+        """Wait for the stream of an untracked candidate to announce its term.
+
+        Opening the stream creates the candidacy, so it must be open before the term can be resigned.
+        """
+        if not self._tasks:
+            self._spawn(self._follow())
+        if not self._elected:
+            least = self.cluster.options.timeout if is_leading else 0
+            await wait_any(self._news, timeout=max(give_up - _clock.now(), least))
+        if is_leading and not self._elected:
+            raise Unavailable(f"{self.name}: the campaign stream is silent; a proxy may be buffering it")
+        return bool(self._elected)
+
+    async def _follow(self) -> None:
+        self._unanswered.append(_clock.now())
         try:
-            async for told in campaign:
-                if "handover_requested" in told:
-                    successor = str(told["handover_requested"].get("to_candidate_id", ""))
-                    for callback in self._handover:
-                        callback(successor)
-                if "ended" in told:
-                    self.loss.set(_why(told["ended"]))
-                    return
+            async with self.cluster.stream("/v1/elections/campaign", self._request) as events:
+                async for event in events:
+                    if event:
+                        self._unanswered.clear()
+                    if "elected" in event and not self._elected:
+                        self._elected = event["elected"]
+                        self._news.set("elected")
+
+                    is_other = event.get("elected", self._elected).get("token") != self._elected.get("token")
+                    if "ended" in event or is_other or (self._elected and "waiting" in event):
+                        ended = event.get("ended", {})
+                        end = {
+                            "how": ended.get("end") or ended.get("reason"),
+                            "reason": ended.get("note", ""),
+                        }
+                        return self._revoke(describe_end("the term ended", end))
+                    if "handover_requested" in event or "handover_ended" in event:
+                        self._announce(event.get("handover_requested"), "to_candidate_id")
         except Error as error:
-            self.loss.set(str(error))
-        finally:
-            await campaign.aclose()
+            self._revoke(str(error))
 
+    async def _release(self) -> bool:
+        response = await self.cluster.call("/v1/elections/resign", {"name": self.name, "token": self.token})
+        return response.get("outcome") == "RESIGNED"
 
-async def _until_elected(campaign: AsyncGenerator[Message, None]) -> Message:
-    async for told in campaign:
-        if "elected" in told:
-            elected: Message = told["elected"]
-            return elected
-        if "ended" in told:
-            raise Lost(_why(told["ended"]))
-    raise Lost("the campaign ended")
-
-
-async def _withdraw(
-    cluster: Cluster,
-    request: Message,
-    campaign: AsyncGenerator[Message, None] | None,
-    elected: asyncio.Future[Message] | None,
-) -> None:
-    if elected is not None and campaign is not None:
-        await asyncio.wait([elected])
-        await campaign.aclose()
-    names = ("name", "session_id", "candidate_id")
-    try:
-        await cluster.call("/v1/elections/withdraw", {name: request[name] for name in names})
-    except Error:
-        # The candidacy ends with the session.
-        return
-
-
-_background: set[asyncio.Future[None]] = set()
-
-
-def _in_background(work: Awaitable[None]) -> None:
-    task = asyncio.ensure_future(work)
-    _background.add(task)
-    task.add_done_callback(_background.discard)
-
-
-def _why(ended: Message) -> str:
-    words = (str(ended.get("reason", "")), str(ended.get("end", "")), str(ended.get("note", "")))
-    return "the term ended: " + " ".join(word.lower().replace("_", " ") for word in words if word)
-
-
-def _leader(term: Message) -> Leader:
-    candidate = term.get("leader", {})
-    return Leader(
-        epoch=int(term.get("epoch", 0)),
-        token=int(term.get("token", 0)),
-        id=str(candidate.get("id", "")),
-        value=str(term.get("value", "")),
-    )
-
-
-def _event(told: Message) -> Event | None:
-    for kind in ("started", "ended"):
-        if kind in told:
-            leader = _leader(told[kind])
-            return Event(kind, leader.epoch, leader)
-    if "proclaimed" in told:
-        epoch, value = int(told["proclaimed"].get("epoch", 0)), str(told["proclaimed"].get("value", ""))
-        return Event("proclaimed", epoch, Leader(epoch, 0, "", value))
-    if "vacant" in told:
-        return Event("vacant", int(told["vacant"].get("epoch", 0)))
-    if "gap" in told:
-        return Event("gap", int(told["gap"].get("to", 0)))
-    return None
+    async def _leave(self) -> None:
+        await self.cluster.call("/v1/elections/withdraw", self._identity)

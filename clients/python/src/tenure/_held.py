@@ -2,70 +2,151 @@
 
 from __future__ import annotations
 
+import abc
 import asyncio
-from typing import Any
+import contextvars
+from typing import Any, Generic, TypeVar
 
-from ._cluster import Cluster, Message
+from ._acquisition import Acquisition
 from ._kv import Kv
-from ._session import Loss, Session
-from .errors import Lost
+from ._latch import schedule
+from ._session import Session
 
 
 class Held:
     """A grant of a lock, or a term of an election. It is valid for as long as `check` succeeds."""
 
-    def __init__(self, cluster: Cluster, session: Session, grants: list[Message]) -> None:
-        guards = [grant["guard"] for grant in grants]
+    def __init__(self, acquisition: Acquisition) -> None:
+        self._acquisition = acquisition
+        guards = [grant["guard"] for grant in acquisition.grants]
         #: The fencing token. Later grants of the same name have greater tokens. A service that stores
         #: data for the holder should remember the greatest token it has seen and refuse smaller ones.
-        self.token = int(grants[0]["token"])
+        self.token = acquisition.token
         #: Proves the grant in the header `tenure-guard` of a write.
         self.guard = "\n".join(str(guard["text"]) for guard in guards)
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
-        self.kv = Kv(cluster, self.guard, [guard["compare"] for guard in guards])
-        self.session = session
-        self.loss = Loss()
-        self._forget = session.loss.on_set(self.loss.set)
+        self.kv = Kv(acquisition.scopes, [guard["compare"] for guard in guards])
+        self.session: Session = acquisition.session
+        self.loss = acquisition.loss
 
     @property
     def remaining(self) -> float:
         """Seconds for which the grant may still be relied on: the time limit for a step with effects."""
-        return 0.0 if self.loss.reason else self.session.remaining
+        return self._acquisition.remaining
 
     def check(self) -> None:
         """Raise `Lost` if the grant has ended. Sends no request, so call it before each such step."""
-        if not self.remaining:
-            raise Lost(self.loss.reason or self.session.loss.reason)
+        self._acquisition.check()
 
     async def lost(self) -> str:
         """Wait until the grant has ended, and return the reason."""
         return await self.loss.wait()
 
-    def let_go(self) -> None:
-        """Stop to follow the session."""
-        self._forget()
+
+#: The blocks around the running code, outermost first. Tasks and timers keep copies of a context, so it
+#: contains only keys of `_active`, which keep nothing alive.
+_enclosing: contextvars.ContextVar[tuple[object, ...]] = contextvars.ContextVar("tenure", default=())
+_active: dict[object, Block] = {}
+_Handle = TypeVar("_Handle")
 
 
-class Body:
-    """Cancels the body of an `async with` when a grant is lost, as `asyncio.timeout` does."""
+class Block:
+    """A running `with` block."""
 
-    def __init__(self, held: Held) -> None:
-        self._task: asyncio.Task[Any] | None = asyncio.current_task()
-        self._held = held
-        self._was_cancelled = False
-        loop = asyncio.get_running_loop()
-        self._forget = held.loss.on_set(lambda _: loop.call_soon_threadsafe(self._cancel))
-
-    def _cancel(self) -> None:
-        if self._task is not None:
-            self._was_cancelled = True
-            self._task.cancel()
+    def __init__(self, acquisition: Acquisition, handle: object) -> None:
+        self.acquisition = acquisition
+        self.handle = handle
+        self.key = object()
+        _active[self.key] = self
+        _enclosing.set((*(block.key for block in _blocks()), self.key))
 
     def leave(self, error: BaseException | None) -> None:
-        """End the body. Raise `Lost` if the grant was lost, unless the body failed by itself."""
-        self._forget()
-        task, self._task = self._task, None
-        if self._was_cancelled and task is not None and hasattr(task, "uncancel"):
-            task.uncancel()
-        if error is None or (self._was_cancelled and isinstance(error, asyncio.CancelledError)):
-            self._held.check()
+        """End the block. Raise `Lost` if its grant was lost, unless the block failed by itself."""
+        del _active[self.key]
+        # Half a job must not be taken for a whole one.
+        if error is None and not self.acquisition.is_released:
+            self.acquisition.check()
+
+
+class _TaskBlock(Block):
+    """An `async with` block, which is cancelled when its grant is lost, as by `asyncio.timeout`."""
+
+    def __init__(self, acquisition: Acquisition, handle: object) -> None:
+        super().__init__(acquisition, handle)
+        self._task: Any = acquisition.runner
+        self._earlier_cancellations = self._task.cancelling() if hasattr(self._task, "cancelling") else 0
+        self._was_cancelled = False
+        acquisition.loss.on_set(lambda _: schedule(acquisition.cluster.loop, self._cancel))
+
+    def _cancel(self) -> None:
+        released_itself = self.acquisition.is_released and not self.acquisition.is_running
+        if self.key in _active and not released_itself:
+            self._was_cancelled = self._task.cancel()
+
+    def leave(self, error: BaseException | None) -> None:
+        is_only_cause = self._was_cancelled
+        if self._was_cancelled and hasattr(self._task, "uncancel"):
+            is_only_cause = self._task.uncancel() <= self._earlier_cancellations
+
+        super().leave(error)
+        if is_only_cause and isinstance(error, asyncio.CancelledError):
+            self.acquisition.check()
+
+
+def _blocks() -> list[Block]:
+    return [block for key in _enclosing.get() if (block := _active.get(key)) is not None]
+
+
+def enclosing(runner: object) -> list[Acquisition]:
+    """Return the grants that the calling thread or task, `runner`, cannot release while it waits."""
+    around = [block.acquisition for block in _blocks()]
+    return [one for one in around if one.runner is runner and one.is_running and not one.session.is_inherited]
+
+
+def innermost(kind: type[_Handle]) -> _Handle:
+    """Return the handle of the innermost block of this kind."""
+    for block in reversed(_blocks()):
+        if isinstance(block.handle, kind):
+            return block.handle
+    raise LookupError("no lock or term is held here; use tenure.aio.current() in coroutines")
+
+
+def take_block(entered: list[Block], runner: object) -> Block:
+    """Remove and return the block that is ending, of all that have entered one object."""
+    around = [block for block in _blocks() if block in entered]
+    own = [block for block in entered.copy() if block.acquisition.runner is runner]
+    # Frameworks may enter a block in one thread or task and leave it in another.
+    found = [block for block in around if block in own] or own or around
+    if not found and len(entered) != 1:
+        raise RuntimeError("cannot tell which grant to release; leave the block where it was entered")
+
+    block = (found or entered)[-1]
+    entered.remove(block)
+    return block
+
+
+_Grant = TypeVar("_Grant", bound=Held)
+
+
+class Holding(abc.ABC, Generic[_Grant]):
+    """Holds a grant during an `async with` block. Each task that enters gets a grant of its own."""
+
+    def __init__(self) -> None:
+        self._entered: list[Block] = []
+
+    @abc.abstractmethod
+    async def _acquire(self, around: list[Acquisition], runner: object = None) -> _Grant:
+        """Wait for a grant, inside the blocks of `around`, for a block of `runner` if there is one."""
+
+    async def __aenter__(self) -> _Grant:
+        task = asyncio.current_task()
+        held = await self._acquire(enclosing(task), task)
+        self._entered.append(_TaskBlock(held._acquisition, held))
+        return held
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        block = take_block(self._entered, asyncio.current_task())
+        try:
+            block.leave(error)
+        finally:
+            await block.acquisition.release("it was released", block.acquisition.runner)

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ipaddress
+import math
+import socket
 import ssl
-from collections import deque
-from dataclasses import dataclass
+from typing import Any, cast
 
-#: A longer response head indicates that the peer does not speak HTTP.
-_HEAD_MAX = 1 << 20
-#: Unread bytes of a stream above which its connection stops reading.
+from . import _clock, _threads
+from ._latch import Interrupted, Latch, unless
+from ._options import Address
+
+#: Unread bytes above which a connection stops reading. Also the limit of a response head.
 _UNREAD_MAX = 1 << 20
+#: Limit of one response, or of one message of a stream.
+_MESSAGE_MAX = 1 << 31
+#: TCP keepalive detects a vanished peer on streams without heartbeats.
+_KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 
 class NotConnected(Exception):
@@ -18,34 +27,70 @@ class NotConnected(Exception):
 
 
 class Broken(Exception):
-    """The connection ended before the response was complete."""
+    """The response is incomplete or malformed."""
 
 
-@dataclass(frozen=True)
-class Address:
-    """Where a member serves clients."""
+class Silent(Broken):
+    """Nothing arrived in time. Reading the body may be continued."""
 
-    #: As the user wrote it.
-    text: str
-    host: str
-    port: int
-    is_tls: bool
-    #: Path of a Unix socket, or empty.
-    socket: str = ""
 
-    @staticmethod
-    def parse(text: str) -> Address:
-        """Parse `host:port`, a URL, or `unix:PATH`."""
-        if text.startswith(("unix:", "unixs:")):
-            path = text.split(":", 1)[1]
-            path = path[2:] if path.startswith("//") else path
-            return Address(text, "localhost", 0, False, path)
-        is_tls = text.startswith("https://")
-        bare = text.split("://", 1)[-1].rstrip("/")
-        host, colon, port = bare.rpartition(":")
-        if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
-            raise ValueError(f"{text!r} is not an address; write HOST:PORT or https://HOST:PORT")
-        return Address(text, host.strip("[]"), int(port), is_tls)
+async def connect(address: Address, tls: ssl.SSLContext | None, timeout: float) -> Connection:
+    """Open a connection. The IP addresses of a host name share the time limit."""
+    loop = asyncio.get_running_loop()
+    give_up = _clock.now() + timeout
+    secure: dict[str, Any] = {"ssl": tls, "server_hostname": address.host} if tls else {}
+
+    async def attempt(host: str, limit: float) -> Connection:
+        connection = Connection()
+        if address.socket:
+            opening = loop.create_unix_connection(lambda: connection, address.socket, **secure)
+        else:
+            opening = loop.create_connection(lambda: connection, host, address.port, **secure)
+        try:
+            await unless(opening, timeout=limit)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    try:
+        hosts = [""] if address.socket else await unless(_resolve(address.host), timeout=timeout)
+        for host in hosts[:-1]:
+            with contextlib.suppress(OSError, Interrupted):
+                return await attempt(host, (give_up - _clock.now()) / len(hosts))
+        return await attempt(hosts[-1], give_up - _clock.now())
+    except Interrupted:
+        raise NotConnected(f"no connection within {timeout:.1f} s") from None
+    except OSError as error:
+        raise NotConnected(error.strerror or repr(error)) from error
+
+
+async def _resolve(host: str) -> list[str]:
+    """Resolve a name without the loop's executor, which may be busy or, at exit, shut down."""
+    with contextlib.suppress(ValueError):
+        return [str(ipaddress.ip_address(host))]
+
+    getaddrinfo = _threads.original("socket", "getaddrinfo")
+    found: list[str] = []
+    done = Latch()
+
+    def look_up() -> None:
+        try:
+            found.extend(entry[4][0] for entry in getaddrinfo(host, None, type=socket.SOCK_STREAM))
+            done.set("it has no address")
+        except OSError as error:
+            done.set(str(error))
+
+    try:
+        _threads.start_native("tenure-dns", look_up)
+    except RuntimeError:
+        # Python 3.12 starts no threads during exit.
+        look_up()
+
+    await done.wait()
+    if not found:
+        raise NotConnected(f"cannot resolve {host}: {done.reason}")
+    return found
 
 
 class Connection(asyncio.Protocol):
@@ -54,209 +99,165 @@ class Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._data = b""
-        self._answer: asyncio.Future[tuple[int, bytes]] | None = None
-        self._stream: Stream | None = None
-        #: Status, length of the body, and whether it comes in chunks, once the head has arrived.
-        self._head: tuple[int, int, bool] | None = None
-        self._body: list[bytes] = []
-        self.is_open = False
+        self._received = bytearray()
+        self._body = bytearray()
+        self._woken = asyncio.Event()
+        self._is_paused = False
+        self._failure = ""
+        #: Bytes left of the body or of its current chunk; infinite if it ends with the connection.
+        self._left: float = 0
+        self._is_chunked = False
+        self._keeps_alive = True
+        #: Seconds without data after which reading raises `Silent`.
+        self.patience = 0.0
+        #: Time after which reading raises `Silent` even if data still arrives.
+        self.deadline = math.inf
 
-    @staticmethod
-    async def open(address: Address, tls: ssl.SSLContext | None, timeout: float) -> Connection:
-        """Connect."""
-        loop = asyncio.get_running_loop()
-        name = address.host if address.is_tls else None
-        try:
-            if address.socket:
-                connecting = loop.create_unix_connection(Connection, address.socket)
-                return (await asyncio.wait_for(connecting, timeout))[1]
-            context = tls if address.is_tls else None
-            calling = loop.create_connection(
-                Connection, address.host, address.port, ssl=context, server_hostname=name
-            )
-            return (await asyncio.wait_for(calling, timeout))[1]
-        except asyncio.TimeoutError:
-            raise NotConnected(f"{address.text}: no connection within {timeout:.1f} s") from None
-        except OSError as error:
-            raise NotConnected(f"{address.text}: {error.strerror or error}") from error
+    @property
+    def is_reusable(self) -> bool:
+        """Whether another request can be sent."""
+        return self._keeps_alive and not (self._failure or self._left or self._is_chunked or self._received)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport, self.is_open = transport, True
+        # The transports of uvloop do not inherit from those of asyncio.
+        self._transport = cast(asyncio.Transport, transport)
+        raw = transport.get_extra_info("socket")
+        with contextlib.suppress(OSError, AttributeError):
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in _KEEPALIVE.items():
+                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
-    def connection_lost(self, _error: Exception | None) -> None:
-        self.is_open = False
-        broken = Broken("the connection was closed")
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(broken)
-        if self._stream is not None:
-            self._stream.end(broken)
-
-    async def ask(self, request: bytes, timeout: float) -> tuple[int, bytes]:
-        """Send a request. Return the status and the body of the response."""
-        answer = self._send(request)
-        alarm = self._loop.call_later(timeout, self._give_up, answer, timeout)
-        try:
-            return await answer
-        finally:
-            alarm.cancel()
-            # If the caller was cancelled, the response may still arrive, and is not for the next one.
-            if not answer.done() or answer.cancelled():
-                self.close()
-
-    async def ask_stream(self, request: bytes, timeout: float) -> Stream:
-        """Send a request whose response is a stream of lines."""
-        self._stream = stream = Stream(self)
-        answer = self._send(request)
-        alarm = self._loop.call_later(timeout, self._give_up, answer, timeout)
-        try:
-            stream.status, stream.first = await answer
-        except BaseException:
-            self.close()
-            raise
-        finally:
-            alarm.cancel()
-        return stream
-
-    def close(self) -> None:
-        """Close the connection at once."""
-        self.is_open = False
-        if self._transport is not None:
-            self._transport.abort()
-
-    def pause(self, is_paused: bool) -> None:
-        """Stop or continue reading."""
-        if self._transport is not None and self.is_open:
-            (self._transport.pause_reading if is_paused else self._transport.resume_reading)()
-
-    def _send(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
-        if self._transport is None or not self.is_open:
-            raise NotConnected("the connection was closed")
-        self._answer = answer = self._loop.create_future()
-        self._transport.write(request)
-        return answer
-
-    def _give_up(self, answer: asyncio.Future[tuple[int, bytes]], timeout: float) -> None:
-        if not answer.done():
-            answer.set_exception(Broken(f"no answer within {timeout:.1f} s"))
-        self.close()
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self.close(f"the connection failed: {error}" if error else "the peer closed the connection")
 
     def data_received(self, data: bytes) -> None:
-        self._data = self._data + data if self._data else data
-        if self._head is None:
-            end = self._data.find(b"\r\n\r\n")
-            if end < 0:
-                if len(self._data) > _HEAD_MAX:
-                    self.close()
-                return
-            self._head = _parse_head(self._data[:end])
-            self._data = self._data[end + 4 :]
-            if self._stream is not None and self._head[0] == 200:
-                self._finish(200, b"")
-        if self._head is not None:
-            self._take_body(*self._head)
+        self._received += data
+        self._woken.set()
+        if len(self._received) > _UNREAD_MAX and self._transport is not None and not self._is_paused:
+            self._is_paused = True
+            self._transport.pause_reading()
 
-    def _take_body(self, status: int, length: int, chunked: bool) -> None:
-        if not chunked:
-            if length < 0:
-                self.close()
-            elif len(self._data) >= length:
-                body, self._data, self._head = self._data[:length], self._data[length:], None
-                self._deliver(status, body)
-            return
-        while True:
-            end = self._data.find(b"\r\n")
-            if end < 0:
-                return
-            size = int(self._data[:end].split(b";")[0], 16)
-            if len(self._data) < end + 2 + size + 2:
-                return
-            piece = self._data[end + 2 : end + 2 + size]
-            self._data = self._data[end + 2 + size + 2 :]
-            if self._stream is not None and status == 200:
-                if size == 0:
-                    self._stream.end(None)
-                    return
-                self._stream.feed(piece)
-            elif size == 0:
-                body, self._body, self._head = b"".join(self._body), [], None
-                self._deliver(status, body)
-                return
-            else:
-                self._body.append(piece)
+    def close(self, reason: str = "the connection was closed") -> None:
+        """Close the connection at once."""
+        self._failure = self._failure or reason
+        transport = self._transport
+        self._transport = None
+        if not self._loop.is_closed():
+            self._woken.set()
+            if transport is not None:
+                transport.abort()
 
-    def _deliver(self, status: int, body: bytes) -> None:
-        if self._stream is not None and status == 200:
-            self._stream.feed(body)
-            self._stream.end(None)
-        else:
-            self._finish(status, body)
+    async def send(self, request: bytes) -> int:
+        """Send a request, and return the status of the response."""
+        if self._transport is None or self._transport.is_closing():
+            raise NotConnected(self._failure or "the peer closed the connection")
+        self._keeps_alive = False
+        self._transport.write(request)
 
-    def _finish(self, status: int, body: bytes) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_result((status, body))
+        status = 100
+        while status < 200:
+            head = self._take(await self._find(b"\r\n\r\n"))
+            try:
+                status = self._parse_head(head.lower())
+            except ValueError:
+                raise Broken(f"the response is not HTTP: {head[:40]!r}") from None
+        return status
 
+    async def read_all(self) -> bytes:
+        """Return the whole body."""
+        while await self._read_more():
+            pass
+        body = bytes(self._body)
+        self._body.clear()
+        return body
 
-def _parse_head(head: bytes) -> tuple[int, int, bool]:
-    status = int(head[9:12])
-    length, chunked = -1, False
-    for line in head.lower().split(b"\r\n")[1:]:
-        if line.startswith(b"content-length:"):
-            length = int(line[15:])
-        elif line.startswith(b"transfer-encoding:") and b"chunked" in line:
-            chunked = True
-    return status, length, chunked
+    async def read_line(self) -> bytes:
+        """Return the next line of the body."""
+        searched = 0
+        while (end := self._body.find(b"\n", searched)) < 0:
+            searched = len(self._body)
+            if not await self._read_more():
+                raise Broken("the member ended the stream")
 
-
-class Stream:
-    """The lines of a response that has no end of its own."""
-
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-        self._lines: deque[bytes] = deque()
-        self._rest = b""
-        self._unread = 0
-        self._has_ended = False
-        self._failure: Exception | None = None
-        self._more = asyncio.Event()
-        self.status = 0
-        #: The body, if the status is not 200.
-        self.first = b""
-
-    def feed(self, data: bytes) -> None:
-        """Take the next piece of the body."""
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        self._lines.extend(line for line in lines if line)
-        self._unread += len(data)
-        if self._unread > _UNREAD_MAX:
-            self._connection.pause(True)
-        self._more.set()
-
-    def end(self, failure: Exception | None) -> None:
-        """Note that nothing more will come."""
-        if not self._has_ended:
-            self._has_ended, self._failure = True, failure
-            if self._rest:
-                self._lines.append(self._rest)
-            self._more.set()
-
-    async def next(self) -> bytes | None:
-        """Return the next line, or `None` at the end of the response."""
-        while not self._lines:
-            if self._has_ended:
-                if self._failure is not None:
-                    raise self._failure
-                return None
-            self._more.clear()
-            await self._more.wait()
-        line = self._lines.popleft()
-        if self._unread > _UNREAD_MAX and not self._lines:
-            self._connection.pause(False)
-        if not self._lines:
-            self._unread = 0
+        line = bytes(self._body[:end])
+        del self._body[: end + 1]
         return line
 
-    def close(self) -> None:
-        """Close the connection of the stream."""
-        self._connection.close()
+    def _parse_head(self, head: bytes) -> int:
+        first, *lines = head.split(b"\r\n")
+        headers = {name: value for name, _, value in (line.partition(b":") for line in lines)}
+        self._is_chunked = b"chunked" in headers.get(b"transfer-encoding", b"")
+        length = b"0" if self._is_chunked else headers.get(b"content-length")
+        self._left = math.inf if length is None else int(length)
+        if not first.startswith(b"http/1.") or self._left < 0:
+            raise ValueError
+
+        status = int(first[9:12])
+        closes = first.startswith(b"http/1.0") or b"close" in headers.get(b"connection", b"")
+        self._keeps_alive = status >= 200 and not closes
+        return status
+
+    async def _read_more(self) -> bool:
+        """Append to the body. Return false at its end."""
+        while self._is_chunked and not self._left:
+            await self._read_chunk_size()
+        if not self._left:
+            return False
+
+        while not self._received:
+            if self._failure and self._left == math.inf:
+                return False
+            await self._receive()
+
+        piece = self._take(int(min(self._left, len(self._received))))
+        self._left -= len(piece)
+        self._body += piece
+        if len(self._body) > _MESSAGE_MAX:
+            raise Broken(f"the response exceeds {_MESSAGE_MAX} bytes")
+        return True
+
+    async def _read_chunk_size(self) -> None:
+        end = await self._find(b"\r\n")
+        # An empty line ends the previous chunk.
+        size = self._received[:end].split(b";")[0].strip()
+        if size.lower().strip(b"0123456789abcdef"):
+            raise Broken("the response has an invalid chunk size")
+
+        self._left = int(size or b"0", 16)
+        if size and not self._left:
+            end = await self._find(b"\r\n\r\n")
+            self._is_chunked = False
+        del self._received[:end]
+
+    async def _find(self, separator: bytes) -> int:
+        while (start := self._received.find(separator)) < 0:
+            if len(self._received) > _UNREAD_MAX:
+                raise Broken("the response is not HTTP")
+            await self._receive()
+        return start + len(separator)
+
+    def _take(self, count: int) -> bytes:
+        taken = bytes(self._received[:count])
+        del self._received[:count]
+        return taken
+
+    async def _receive(self) -> None:
+        """Wait for more bytes or for the end of the connection."""
+        if self._transport is None:
+            raise Broken(self._failure)
+
+        before = len(self._received)
+        self._woken.clear()
+        if self._is_paused:
+            self._is_paused = False
+            self._transport.resume_reading()
+
+        timeout = max(min(self.patience, self.deadline - _clock.now()), 0)
+        timer = self._loop.call_later(timeout, self._woken.set)
+        try:
+            await self._woken.wait()
+        finally:
+            timer.cancel()
+        if len(self._received) == before and not self._failure:
+            raise Silent(f"no response within {timeout:.1f} s")

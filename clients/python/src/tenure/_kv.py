@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 from base64 import b64decode, b64encode
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Union
 
-from ._cluster import Cluster, Message
-from .errors import Compacted, Refused, Stale
+from ._clock import whole_seconds
+from ._cluster import Cluster
+from ._feed import Feed, Sink
+from ._options import ATTEMPT_TIMEOUT
+from ._responses import Message, revision_of
+from ._scope import Scopes
+from .errors import Compacted, OutcomeUnknown, Stale, Unavailable
 
 #: Keys and values are bytes. Text stands for its UTF-8 form.
 Text = Union[str, bytes]
-#: Number of keys to one page of a list.
+#: Limits of one page of a list. The size of the values is estimated from the previous page.
 _PAGE_KEYS = 1_000
+_PAGE_BYTES = 4 << 20
+_FIRST_PAGE_KEYS = 100
+#: How often a list starts again after its revision was compacted.
+_LIST_RESTARTS = 3
+#: Seconds of silence after which a watch checks its connection.
+_WATCH_SILENCE = 6.0
 
 
 @dataclass(frozen=True)
@@ -35,6 +48,13 @@ class Pair:
     def text(self) -> str:
         """The value as text."""
         return self.value.decode()
+
+
+class Listing(list[Pair]):
+    """The keys of one revision."""
+
+    #: Pass it to `watch` to receive every later change.
+    revision = 0
 
 
 @dataclass(frozen=True)
@@ -146,32 +166,48 @@ class TxnResult:
 class Kv:
     """Keys and values. With a guard, writes fail with `Stale` once the lock or term has ended."""
 
-    def __init__(self, cluster: Cluster, guard: str = "", compares: Sequence[Message] = ()) -> None:
-        self._cluster = cluster
-        self._guard = guard
+    def __init__(self, scopes: Scopes, compares: Sequence[Message] = ()) -> None:
+        self._scopes = scopes
         self._compares = list(compares)
 
     async def get(self, key: Text) -> Pair | None:
         """Return a key, or `None` if it does not exist."""
-        found = await self._cluster.call("/v3/kv/range", {"key": encode(key)})
+        found = await self._scopes.call("/v3/kv/range", {"key": encode(key)})
         return _pair(found["kvs"][0]) if found.get("kvs") else None
 
-    async def list(self, prefix: Text, *, limit: int = 0) -> list[Pair]:
-        """Return all keys with a prefix, in order, as of one revision."""
-        asked = _range(prefix, True)
-        pairs: list[Pair] = []
-        while True:
-            page = min(_PAGE_KEYS, limit - len(pairs)) if limit else _PAGE_KEYS
-            found = await self._cluster.call("/v3/kv/range", {**asked, "limit": page})
-            pairs += [_pair(kv) for kv in found.get("kvs", [])]
-            if not found.get("more") or len(pairs) == limit:
-                return pairs
-            asked = {**asked, "key": encode(pairs[-1].key + b"\0"), "revision": found["header"]["revision"]}
+    async def list(self, prefix: Text, *, limit: int = 0) -> Listing:
+        """Return all keys with a prefix, in order, as of one revision, which the result carries."""
+        if limit < 0:
+            raise ValueError(f"limit must be at least 0, got {limit}")
+        for _ in range(_LIST_RESTARTS):
+            with contextlib.suppress(Compacted):
+                return await self._list(prefix, limit)
+        return await self._list(prefix, limit)
 
-    async def put(self, key: Text, value: Text, *, lease: int = 0, ttl: int = 0) -> int:
+    async def _list(self, prefix: Text, limit: int) -> Listing:
+        request = _range(prefix, True)
+        pairs = Listing()
+        size = _FIRST_PAGE_KEYS
+        while True:
+            request["limit"] = min(size, limit - len(pairs)) if limit else size
+            response = await self._scopes.call("/v3/kv/range", request)
+            page = [_pair(kv) for kv in response.get("kvs", [])]
+            pairs.extend(page)
+            # The headers of later pages have the current revision, not the requested one.
+            pairs.revision = pairs.revision or revision_of(response)
+            if not response.get("more") or len(pairs) == limit:
+                return pairs
+
+            request.update(key=encode(pairs[-1].key + b"\0"), revision=pairs.revision)
+            page_bytes = sum(len(pair.key) + len(pair.value) for pair in page)
+            size = max(min(_PAGE_KEYS, _PAGE_BYTES * len(page) // page_bytes), 1)
+
+    async def put(self, key: Text, value: Text, *, lease: int = 0, ttl: float = 0) -> int:
         """Write a key and return the revision. With `ttl`, it is deleted after so many seconds."""
         if ttl:
-            lease = int((await self._cluster.call("/v3/lease/grant", {"TTL": ttl}, repeat=False))["ID"])
+            # A retry can leave an empty lease behind, which expires.
+            granted = await self._scopes.call("/v3/lease/grant", {"TTL": whole_seconds("ttl", ttl)})
+            lease = int(granted["ID"])
         request = {"key": encode(key), "value": encode(value), "lease": lease}
         return await self._write("/v3/kv/put", request, Put(key, value, lease))
 
@@ -197,46 +233,26 @@ class Kv:
             inner = done["responses"][0]["response_txn"]
             return _result(inner, int(done["header"]["revision"]))
         is_read = all(isinstance(operation, Get) for operation in [*then, *otherwise])
-        done = await self._cluster.call("/v3/kv/txn", request, repeat=is_read)
+        done = await self._scopes.call("/v3/kv/txn", request, repeat=is_read)
         return _result(done, int(done["header"]["revision"]))
 
-    async def watch(
-        self, key: Text, *, prefix: bool = False, revision: int = 0
-    ) -> AsyncGenerator[Change, None]:
+    def watch(self, key: Text, *, prefix: bool = False, revision: int = 0) -> Feed[Change]:
         """Yield each change of a key, or of all keys with a prefix, once and in order.
 
-        Starts after `revision`, or now. Raise `Compacted` if changes were missed for good.
+        Starts after `revision`, or before this client's next call; `await` the result to be sure
+        that it has started. Raise `Compacted` if changes were missed for good.
         """
-        next_revision = (revision or await self._revision()) + 1
-        create = {**_range(key, prefix), "start_revision": next_revision}
-        feed = self._cluster.feed("/v3/watch", {"create_request": create})
-        try:
-            async for told in feed:
-                if told.get("compact_revision"):
-                    raise Compacted("the changes since then were compacted; read the keys again")
-                if told.get("canceled"):
-                    raise Refused(str(told.get("cancel_reason", "the server ended the watch")))
-                # A message has whole revisions.
-                for event in told.get("events", []):
-                    change = _change(event)
-                    create["start_revision"] = change.pair.revision + 1
-                    yield change
-        finally:
-            await feed.aclose()
-
-    async def _revision(self) -> int:
-        found = await self._cluster.call("/v3/kv/range", {"key": "AA=="})
-        return int(found["header"]["revision"])
+        return Feed(self._scopes, functools.partial(_watch, _range(key, prefix), revision))
 
     async def _write(self, path: str, request: Message, operation: Operation) -> int:
         if self._compares:
             return int((await self._guarded(operation.message()))["header"]["revision"])
-        done = await self._cluster.call(path, request, repeat=False)
+        done = await self._scopes.call(path, request, repeat=False)
         return int(done["header"]["revision"])
 
     async def _guarded(self, operation: Message) -> Message:
         request = {"compare": self._compares, "success": [operation]}
-        done = await self._cluster.call("/v3/kv/txn", request, repeat=False)
+        done = await self._scopes.call("/v3/kv/txn", request, repeat=False)
         if not done.get("succeeded"):
             raise Stale(
                 "the guard does not hold: the grant has ended; stop, and acquire again before writing"
@@ -244,9 +260,48 @@ class Kv:
         return done
 
 
+async def _watch(keys: Message, after: int, cluster: Cluster, sink: Sink[Change]) -> None:
+    # Reads a watched key, as the user may have no permission for any other.
+    read = ("/v3/kv/range", {"key": keys["key"], "count_only": True})
+    # The greatest revision that the cluster is known to have reached.
+    reached = 0 if after else revision_of(await cluster.call(*read))
+    create = {**keys, "start_revision": (after or reached) + 1, "progress_notify": True}
+    sink.started.set("started")
+    has_heartbeats = False
+
+    async def is_idle() -> bool:
+        # Without heartbeats, as with etcd, silence is normal as long as the member responds.
+        return not has_heartbeats and bool(await cluster.once(*read, ATTEMPT_TIMEOUT))
+
+    async with cluster.stream("/v3/watch", {"create_request": create}, _WATCH_SILENCE, is_idle) as messages:
+        async for message in messages:
+            if message.get("compact_revision"):
+                raise Compacted("the changes since then were compacted; read the keys again")
+
+            revision = revision_of(message)
+            if message.get("created"):
+                has_heartbeats = False
+                # The member may only be lagging, which a linearizable read rules out.
+                while revision < reached:
+                    with contextlib.suppress(Unavailable, OutcomeUnknown):
+                        if (revision := revision_of(await cluster.call(*read))) < reached:
+                            raise Compacted("the cluster has lost history; read the keys again")
+            elif message.get("events"):
+                # A message has whole revisions.
+                for change in map(_change, message["events"]):
+                    create["start_revision"] = change.pair.revision + 1
+                    await sink.put(change)
+            else:
+                # Progress keeps an idle watch ahead of compactions.
+                create["start_revision"] = max(create["start_revision"], revision + 1)
+                has_heartbeats |= int(message.get("watch_id", 0)) == -1
+            reached = max(reached, revision)
+
+
 def encode(text: object) -> str:
     """Return bytes as they are written in JSON."""
-    assert isinstance(text, (str, bytes))
+    if not isinstance(text, (str, bytes)):
+        raise TypeError(f"keys and values must be str or bytes, got {type(text).__name__}")
     return b64encode(text.encode() if isinstance(text, str) else text).decode()
 
 

@@ -3,253 +3,243 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import secrets
-from collections.abc import Coroutine, Mapping, Sequence
-from typing import Any, Callable, Union
+from collections.abc import Mapping, Sequence
+from typing import Callable, Union
 
 from . import _clock
-from ._backoff import Backoff
-from ._cluster import Cluster, Message
-from ._held import Body, Held
-from ._session import Session
-from .errors import Busy, Error, Lost, OutcomeUnknown, Refused, Unavailable
+from ._acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
+from ._callbacks import log
+from ._held import Held, Holding, enclosing
+from ._holder import HolderSession, describe_end, with_identity
+from ._latch import Latch, wait_any
+from ._lock_info import LockInfo, describe_obstacle, inspect_request, lock_info
+from ._responses import Message
+from ._scope import Scopes
+from .errors import Busy, Deadlock, Error, OutcomeUnknown, Unavailable
 
-#: Maximum time that one request waits for the grant; then another one is sent.
-_WAIT_AT_ONCE = 20.0
-#: A holder learns from a stream that an operator broke its lock. Most locks are released before.
+#: Seconds that a first request waits at the server, which saves a round trip if the lock is soon free.
+_FIRST_WAIT = 1.0
+#: Maximum number of such requests per session. Other waiters need no connection at all.
+_WAITING_CALLS_MAX = 8
+#: Seconds that each request of an untracked waiter waits at the server.
+_UNTRACKED_WAIT = 5.0
+#: An untracked holder learns of a revocation from a stream. Most locks are released before it opens.
 _FOLLOW_AFTER = 1.0
 
 Names = Union[str, Sequence[str]]
-Sessions = Callable[[], Coroutine[Any, Any, Session]]
 
 
-class Lock:
+class Locked(Held):
+    """A lock that is held."""
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__(acquisition)
+        #: The token of each lock, by name.
+        self.tokens = {str(grant["name"]): int(grant["token"]) for grant in acquisition.grants}
+
+    def on_release_requested(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` with a reason when another client asks for the lock. The holder decides."""
+        self._acquisition.listen(callback)
+
+    async def release(self) -> None:
+        """Release this grant, and never a later one. Call it when the work has stopped, also after a loss.
+
+        If no member responds, this continues in the background while the session lasts.
+        """
+        await self._acquisition.release("it was released", asyncio.current_task())
+
+
+class Lock(Holding[Locked]):
     """A lock, or several that are acquired together. Use it with `async with`, or `acquire` it."""
 
     def __init__(
         self,
-        cluster: Cluster,
-        sessions: Sessions,
+        scopes: Scopes,
         names: Names,
         *,
         wait: float | None,
         shared: bool,
         permits: int,
         of: int,
-        delay: int | None,
+        delay: float | None,
         labels: Mapping[str, str] | None,
         hold_at_most: float | None,
+        ttl: float | None,
     ) -> None:
-        mode = "LOCK_MODE_PERMITS" if permits else "LOCK_MODE_SHARED" if shared else "LOCK_MODE_EXCLUSIVE"
+        super().__init__()
+        if hold_at_most is not None and not hold_at_most > 0:
+            raise ValueError(f"hold_at_most must be greater than 0 seconds, got {hold_at_most!r}")
         self.names = [names] if isinstance(names, str) else list(names)
+        if not all(isinstance(name, str) for name in self.names):
+            raise TypeError(f"lock names must be str, got {names!r}")
+
+        permits = permits or (1 if of else 0)
+        mode = "LOCK_MODE_PERMITS" if permits else "LOCK_MODE_SHARED" if shared else "LOCK_MODE_EXCLUSIVE"
         self._specs = [
             {"name": name, "mode": mode, "permits": permits, "capacity": of} for name in self.names
         ]
-        self._cluster, self._sessions = cluster, sessions
-        self._wait, self._delay, self._labels = wait, delay, dict(labels or {})
+        self._scopes = scopes
+        self._wait = wait
+        self._delay = None if delay is None else _clock.whole_seconds("delay", delay)
+        self._labels = dict(labels or {})
         self._hold_at_most = hold_at_most
-        self._locked: Locked | None = None
-        self._body: Body | None = None
+        self._ttl = _clock.whole_seconds("ttl", ttl or scopes.ttl)
 
     async def acquire(self) -> Locked:
         """Wait for the lock. Raise `Busy` if it is not granted in time.
 
         If the task is cancelled, it leaves the queue.
         """
-        give_up = None if self._wait is None else _clock.now() + self._wait
-        session, owner = await self._sessions(), secrets.token_hex(8)
-        place = _Place(self._cluster, session, self.names, owner)
-        waiting = asyncio.current_task()
-        loop, is_lost = asyncio.get_running_loop(), False
+        return await self._acquire(enclosing(asyncio.current_task()))
 
-        def stop_waiting() -> None:
-            nonlocal is_lost
-            if waiting is not None and not is_lost:
-                is_lost = True
-                waiting.cancel()
+    async def inspect(self) -> LockInfo:
+        """Return the holders and waiters."""
+        name = self._only_name()
+        return lock_info(name, await self._scopes.call(*inspect_request(name)))
 
-        forget = session.loss.on_set(lambda _: loop.call_soon_threadsafe(stop_waiting))
-        try:
-            grants = await self._granted(session, owner, give_up)
-        except asyncio.CancelledError:
-            if not is_lost:
-                place.leave_later()
-                raise
-            if waiting is not None and hasattr(waiting, "uncancel"):
-                waiting.uncancel()
-            raise Lost(session.loss.reason) from None
-        except Lost as error:
-            session.loss.set(str(error))
-            raise
-        except (Unavailable, OutcomeUnknown):
-            place.leave_later()
-            raise
-        finally:
-            forget()
-            # A call that is on its way finds nothing to cancel.
-            waiting = None
-        if grants is None:
-            if self._wait:
-                # Before the caller goes on, as it may ask for the lock again.
-                await place.leave()
-            raise Busy(
-                f"{', '.join(self.names)}: not free" + (f" within {self._wait} s" if self._wait else "")
-            )
-        locked = Locked(place, grants)
-        if self._hold_at_most is not None:
-            loop.call_later(self._hold_at_most, session.stop_renewing)
-        return locked
+    async def check_token(self, token: int) -> bool:
+        """Return whether `token` belongs to a current holder. The result is linearizable."""
+        return bool((await self._check_token(token)).get("current"))
 
-    async def _granted(self, session: Session, owner: str, give_up: float | None) -> list[Message] | None:
+    async def token_floor(self) -> int:
+        """Return the token below which all tokens of this lock are invalid for good."""
+        return int((await self._check_token(1)).get("floor", 0))
+
+    async def _check_token(self, token: int) -> Message:
+        return await self._scopes.call("/v1/locks/check-token", {"name": self._only_name(), "token": token})
+
+    def _only_name(self) -> str:
+        if len(self.names) != 1:
+            raise ValueError(f"this call needs exactly one lock name, got {self.names}")
+        return self.names[0]
+
+    async def _acquire(self, around: list[Acquisition], runner: object = None) -> Locked:
+        def create(session: HolderSession) -> _LockAcquisition:
+            return _LockAcquisition(self, session, around)
+
+        return Locked(await acquire(self._scopes, create, self._ttl, self._wait, runner))
+
+
+class _LockAcquisition(Acquisition):
+    def __init__(self, lock: Lock, session: HolderSession, around: list[Acquisition]) -> None:
+        super().__init__(lock._scopes, session, f"lock {', '.join(lock.names)}")
+        self._lock: Lock = lock
+        self._owner: str = secrets.token_hex(8)
+        self._identity = {"session_id": session.id, "owner_id": self._owner}
+        self._has_listener = Latch()
+        #: Owner IDs of the enclosing blocks that hold one of these names.
+        self._outer_owners = {
+            outer._owner
+            for outer in around
+            if isinstance(outer, _LockAcquisition) and set(outer._lock.names) & set(lock.names)
+        }
+
+    async def request(self, give_up: float) -> list[Message]:
+        queues = give_up > _clock.now()
+        request: Message = {
+            **self._identity,
+            "locks": self._lock._specs,
+            "labels": with_identity(self._lock._labels),
+            "keep_place": queues,
+            "notify": queues and bool(self.id),
+        }
+        if self._lock._delay is not None:
+            request["delay_s"] = self._lock._delay
+
+        has_room = self.session.waiting_calls < _WAITING_CALLS_MAX
+        wait = _FIRST_WAIT if has_room and not self._outer_owners else 0.0
         while True:
-            left = _WAIT_AT_ONCE if give_up is None else max(give_up - _clock.now(), 0.0)
-            span = min(left, _WAIT_AT_ONCE)
-            request: Message = {
-                "locks": self._specs,
-                "session_id": session.id,
-                "owner_id": owner,
-                "wait_ms": int(span * 1000),
-                # A broken connection must not cost the place in the queue.
-                "keep_place": span > 0,
-                "labels": self._labels,
-            }
-            if self._delay is not None:
-                request["delay_s"] = self._delay
-            try:
-                told = await self._cluster.call("/v1/locks/acquire", request, wait=span)
-            except (Unavailable, OutcomeUnknown):
-                if not left:
-                    raise
+            response = await self._attempt(request, give_up, max(min(wait, give_up - _clock.now()), 0))
+            if response.get("outcome") == "GRANTED":
+                return list(response["grants"])
+            if not response:
                 continue
-            if told.get("outcome") == "GRANTED":
-                grants: list[Message] = told["grants"]
-                return grants
-            if told.get("outcome") in ("BUSY", "TIMED_OUT") or (give_up is not None and left <= span):
-                return None
 
-    async def __aenter__(self) -> Locked:
-        self._locked = await self.acquire()
-        self._body = Body(self._locked)
-        return self._locked
+            if not queues or _clock.now() >= give_up:
+                self._left_nothing = not queues and not self._unanswered
+                within = f" within {self._lock._wait} s" if self._lock._wait else ""
+                obstacle = describe_obstacle(response.get("obstacle", {}))
+                raise Busy(f"{', '.join(self._lock.names)}: not free{within}{obstacle}")
 
-    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        assert self._locked is not None and self._body is not None
+            if self._outer_owners:
+                await self._refuse_deadlock()
+            if self.id:
+                await self._wait_for_report(give_up)
+            wait = 0.0 if self.id else _UNTRACKED_WAIT
+
+    async def _attempt(self, request: Message, give_up: float, wait: float) -> Message:
+        # A request that does not wait at all does not join the queue.
+        wait_ms = max(math.ceil(wait * 1000), 1) if request["keep_place"] else 0
+        self.session.waiting_calls += bool(wait)
         try:
-            self._body.leave(error)
+            return await self._send("/v1/locks/acquire", {**request, "wait_ms": wait_ms}, give_up, wait)
         finally:
-            await self._locked.release()
+            self.session.waiting_calls -= bool(wait)
 
+    async def _refuse_deadlock(self) -> None:
+        for name in self._lock.names:
+            with contextlib.suppress(Unavailable, OutcomeUnknown):
+                info = lock_info(name, await self.cluster.call(*inspect_request(name)))
+                if info.waits_for(self._owner, self._outer_owners):
+                    raise Deadlock(
+                        f"acquiring lock {name} would deadlock: this thread or task already holds it,"
+                        " and locks are not reentrant"
+                    )
 
-class _Place:
-    """A place in the queue, or a grant."""
+    def accept(self, grants: list[Message]) -> None:
+        super().accept(grants)
+        if self._lock._hold_at_most is not None:
+            self.limit = _clock.now() + self._lock._hold_at_most
+            self._spawn(self._enforce_limit())
+        if not self.id:
+            for name in self._lock.names:
+                self._spawn(self._follow(name))
 
-    def __init__(self, cluster: Cluster, session: Session, names: list[str], owner: str) -> None:
-        self.cluster, self.session, self.names, self.owner = cluster, session, names, owner
+    def listen(self, callback: Callable[[str], object]) -> None:
+        super().listen(callback)
+        self._has_listener.set("listening")
 
-    def leave_later(self) -> None:
-        """Give up the place in the background."""
-        task = asyncio.get_running_loop().create_task(self._leave_at_last())
-        _background.add(task)
-        task.add_done_callback(_background.discard)
+    async def _enforce_limit(self) -> None:
+        await _clock.sleep_until(self.limit)
+        self.loss.set(HELD_TOO_LONG)
+        log.warning("%s is lost: %s", self.subject, HELD_TOO_LONG)
 
-    async def leave(self) -> None:
-        """Give up the place. If no member answers, this goes on in the background."""
-        try:
-            await self._leave()
-        except (Unavailable, OutcomeUnknown, asyncio.CancelledError):
-            self.leave_later()
+        # The server takes the end for a release, so the lock delay has to pass here.
+        await asyncio.sleep(STOP_GRACE)
+        while self.session.remaining:
+            with contextlib.suppress(Error):
+                await asyncio.sleep(await self._lock_delay())
+                return self.end()
+            await asyncio.sleep(STOP_GRACE)
+
+    async def _lock_delay(self) -> int:
+        if self._lock._delay is not None:
+            return self._lock._delay
+        locks = [await self.cluster.call(*inspect_request(name)) for name in self._lock.names]
+        return max(int(lock.get("policy", {}).get("delay_s", 0)) for lock in locks)
+
+    async def _release(self) -> bool:
+        if len(self.grants) > 1:
+            return False
+        grant = {"name": self._lock.names[0], "token": self.token, "acquisition_id": self.id}
+        response = await self.cluster.call("/v1/locks/release", {**self._identity, **grant})
+        return response.get("outcome") == "RELEASED"
 
     async def _leave(self) -> None:
-        request = {"names": self.names, "session_id": self.session.id, "owner_id": self.owner}
-        try:
-            await self.cluster.call("/v1/locks/leave", request)
-        except (Lost, Refused):
-            # The session has ended, and the place with it.
-            return
-
-    async def _leave_at_last(self) -> None:
-        backoff = Backoff()
-        while self.session.remaining_at_server:
-            try:
-                return await self._leave()
-            except (Unavailable, OutcomeUnknown):
-                await asyncio.sleep(backoff.pause())
-
-
-#: Tasks that must not be removed before they have ended.
-_background: set[asyncio.Task[None]] = set()
-
-
-class Locked(Held):
-    """A lock that is held."""
-
-    def __init__(self, place: _Place, grants: list[Message]) -> None:
-        super().__init__(place.cluster, place.session, grants)
-        #: The token of each lock, by name.
-        self.tokens = {str(grant["name"]): int(grant["token"]) for grant in grants}
-        self._place = place
-        self._following: list[asyncio.Task[None]] = []
-        self._asked: list[Callable[[str], None]] = []
-        loop = asyncio.get_running_loop()
-        self._alarm = loop.call_later(_FOLLOW_AFTER, self._start_following)
-
-    def on_release_requested(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` with a reason when another client asks for the lock. The holder decides."""
-        self._asked.append(callback)
-
-    async def release(self) -> None:
-        """Release this grant, and never a later one.
-
-        If no member answers, this continues in the background while the session lasts.
-        """
-        self._alarm.cancel()
-        self.let_go()
-        for task in self._following:
-            task.cancel()
-        if self.session.loss.reason or self.loss.reason:
-            return
-        self.loss.set("it was released")
-        if len(self.tokens) > 1:
-            await self._place.leave()
-            return
-        ((name, token),) = self.tokens.items()
-        request = {
-            "name": name,
-            "token": token,
-            "session_id": self.session.id,
-            "owner_id": self._place.owner,
-        }
-        try:
-            await self._place.cluster.call("/v1/locks/release", request)
-        except (Unavailable, OutcomeUnknown, asyncio.CancelledError):
-            self._place.leave_later()
-            raise
-        except Refused:
-            # The session has ended, and the lock with it.
-            return
-
-    def _start_following(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._following = [loop.create_task(self._follow(name)) for name in self.tokens]
+        await self.cluster.call("/v1/locks/leave", {**self._identity, "names": self._lock.names})
 
     async def _follow(self, name: str) -> None:
-        question = {
-            "name": name,
-            "session_id": self.session.id,
-            "owner_id": self._place.owner,
-        }
-        feed = self._place.cluster.feed("/v1/locks/follow", question)
+        await wait_any(self._has_listener, timeout=_FOLLOW_AFTER)
         try:
-            async for told in feed:
-                if "release_requested" in told:
-                    for callback in self._asked:
-                        callback(str(told["release_requested"].get("reason", "")))
-                if "ended" in told:
-                    ended = told["ended"]
-                    words = (str(ended.get("how", "ended")).lower(), str(ended.get("reason", "")))
-                    self.loss.set(" ".join(word for word in words if word))
-                    return
+            async with self.cluster.stream("/v1/locks/follow", {**self._identity, "name": name}) as events:
+                async for event in events:
+                    token = int(event.get("granted", {}).get("token", self.token))
+                    if "ended" in event or "queued" in event or token != self.token:
+                        return self._revoke(describe_end("the grant has ended", event.get("ended", {})))
+                    if "release_requested" in event:
+                        self._announce(event["release_requested"], "reason")
         except Error as error:
-            self.loss.set(str(error))
-        finally:
-            await feed.aclose()
+            self._revoke(str(error))

@@ -4,48 +4,103 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any, Callable, TypeVar
+
+from . import _threads
+from ._latch import Latch
+from .errors import Error
 
 _Result = TypeVar("_Result")
+_THREAD = "tenure"
+
+#: By process and thread. Inherited loops share kernel objects with the parent, so they are never closed.
+_loops: dict[tuple[int, str], asyncio.AbstractEventLoop] = {}
+#: Set when the interpreter exits.
+exiting = Latch()
 
 
-class _Loops:
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._process = 0
-        self._loop: asyncio.AbstractEventLoop | None = None
-        #: Loops of the processes that forked this one. They share resources, so they are never closed.
-        self._foreign: list[asyncio.AbstractEventLoop] = []
-
-    def forked(self) -> None:
-        """Forget the loop in a forked process, where its thread does not exist."""
-        self._lock = threading.Lock()
-        if self._loop is not None:
-            self._foreign.append(self._loop)
-        self._loop = None
-
-    def current(self) -> asyncio.AbstractEventLoop:
-        """Return the loop. Start it if this process has none."""
-        with self._lock:
-            if self._loop is None:
-                self._loop = loop = asyncio.new_event_loop()
-                threading.Thread(target=loop.run_forever, name="tenure", daemon=True).start()
-            return self._loop
+def is_started() -> bool:
+    """Return whether this process has a loop."""
+    return (os.getpid(), _THREAD) in _loops
 
 
-_loops = _Loops()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_loops.forked)
+def can_run() -> bool:
+    """Return whether the caller can wait for the loop, whose thread stops during finalization."""
+    if sys.is_finalizing():
+        return False
+    return not is_started() or asyncio._get_running_loop() is not _loops[os.getpid(), _THREAD]
 
 
-def run(work: Coroutine[Any, Any, _Result]) -> _Result:
-    """Run a coroutine on the loop and wait for its result."""
-    future = asyncio.run_coroutine_threadsafe(work, _loops.current())
+def _current(thread: str) -> asyncio.AbstractEventLoop:
+    key = (os.getpid(), thread)
+    if key not in _loops:
+        # Bypasses the application's event loop policy, whose loops may not survive a fork.
+        loop = asyncio.SelectorEventLoop()
+        _threads.start_native(thread, lambda: _serve(loop))
+        if _loops.setdefault(key, loop) is not loop:
+            loop.call_soon_threadsafe(loop.stop)
+    return _loops[key]
+
+
+def _serve(loop: asyncio.AbstractEventLoop) -> None:
+    loop.run_forever()
+    loop.close()
+
+
+def run(
+    work: Coroutine[Any, Any, _Result], undo: Callable[[_Result], object] | None = None, thread: str = _THREAD
+) -> _Result:
+    """Run a coroutine on the loop and wait for its result.
+
+    If the wait is interrupted, for example by a signal, cancel the coroutine. If it succeeds all the
+    same, pass its result to `undo`, on the loop.
+    """
+    if not can_run():
+        work.close()
+        raise RuntimeError("cannot call the blocking client from its own thread or after exit")
+
+    loop = _current(thread)
+    tasks: list[asyncio.Task[_Result]] = []
+    deliver = _threads.courier()
+    pending = threading.Lock()
+    pending.acquire()
+
+    def start() -> None:
+        tasks.append(loop.create_task(work))
+        tasks[0].add_done_callback(lambda _: deliver(pending.release))
+
+    def discard(task: asyncio.Task[_Result]) -> None:
+        if not task.cancelled() and task.exception() is None and undo is not None:
+            undo(task.result())
+
+    def abandon() -> None:
+        for task in tasks:
+            task.add_done_callback(discard)
+            # After the task's first step, in which a release starts its background work.
+            loop.call_soon(task.cancel)
+
     try:
-        return future.result()
+        loop.call_soon_threadsafe(start)
+        pending.acquire()
+        if tasks[0].exception() is None:
+            return tasks[0].result()
     except BaseException:
-        # An interrupt from the keyboard must not leave a lock behind.
-        future.cancel()
+        loop.call_soon_threadsafe(abandon)
         raise
+
+    if exiting.reason and threading.current_thread().daemon and isinstance(tasks[0].exception(), Error):
+        # Ends the thread without a traceback.
+        raise SystemExit
+    return tasks[0].result()
+
+
+def call(function: Callable[[], _Result]) -> _Result:
+    """Call a function on the loop and wait for its result."""
+
+    async def work() -> _Result:
+        return function()
+
+    return run(work())

@@ -1,57 +1,62 @@
-"""The service registry: registers an instance and keeps it alive, and finds those of others."""
+"""The service registry: registers an instance and keeps it alive."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import os
 import random
 import secrets
 import socket
 import time
-from collections.abc import AsyncGenerator, Mapping
-from dataclasses import dataclass
+from collections.abc import Coroutine, Mapping
 from typing import Any, Callable
 
 from . import _clock
 from ._backoff import Backoff
+from ._callbacks import log, on_loop
 from ._check import Check
-from ._cluster import Cluster, Fault, Message
-from .errors import Error, Refused
+from ._latch import Latch, wait_any
+from ._responses import Fault, Message
+from ._scope import Scopes, best_effort
+from .errors import Closed, Error, Refused
 
 _TTL_DEFAULT = 15.0
-
-
-@dataclass(frozen=True)
-class Instance:
-    """An instance of a service that may be sent work."""
-
-    id: str
-    host: str
-    port: int
-    labels: Mapping[str, str]
-    zone: str
-    version: str
-    #: Share of the traffic relative to other instances.
-    weight: int
-    #: All endpoints, by name.
-    endpoints: Mapping[str, tuple[str, int]]
 
 
 class Registered:
     """A registered instance. Others can find it until it is deregistered or this process ends."""
 
-    def __init__(self, cluster: Cluster, registration: Message, takeover: bool) -> None:
-        self._cluster, self._registration, self._takeover = cluster, registration, takeover
+    def __init__(self, scopes: Scopes, registration: Message, takeover: bool) -> None:
+        self._scopes, self._registration, self._takeover = scopes, registration, takeover
+        self._id = registration["id"]
+        #: The process that registered the instance, or 0.
+        self._process = 0
         self._health, self._note = "HEALTH_PASSING", ""
-        self._ttl, self._changed = _TTL_DEFAULT, asyncio.Event()
+        self._ttl, self._changed = _TTL_DEFAULT, Latch()
         self._beating: asyncio.Task[None] | None = None
+        self._drain: Message | None = None
         self._check: Check | None = None
         self._checking: asyncio.Task[None] | None = None
-        self._replaced: list[Callable[[], None]] = []
+        self._replaced: list[Callable[[], object]] = []
 
     async def register(self) -> Registered:
         """Register the instance."""
-        told = await self._register(self._takeover)
+        scope = self._scopes.open()
+        if self._process != os.getpid():
+            # A forked process, or a registration after a deregistration, is a new incarnation.
+            self._process = os.getpid()
+            self._beating = self._checking = None
+            self._changed = Latch()
+            incarnation = max(time.time_ns() // 1_000_000, self._registration.get("incarnation", 0) + 1)
+            identity = self._id or f"{socket.gethostname()}-{secrets.token_hex(4)}"
+            self._registration.update(id=identity, incarnation=incarnation)
+
+        try:
+            told = await self._register(self._takeover)
+        except asyncio.CancelledError:
+            scope.cluster.spawn(best_effort(self._remove()))
+            raise
+
         outcome = told.get("outcome")
         if outcome != "REGISTERED":
             text = {
@@ -62,9 +67,17 @@ class Registered:
                 "was registered or deregistered later than this process started; look at its clock",
             )
             name = f"{self._registration['id']} of {self._registration['service']}"
+            # Deregistering would remove the other process's instance.
+            self._process = 0
             raise Refused(f"{name} {text}", reason=str(outcome))
+        if scope.closed.reason:
+            await best_effort(self.deregister())
+            raise Closed
+
+        self._stop_tasks()
+        scope.cleanups[self.deregister] = self._scopes
         self._ttl = float(told.get("ttl_s", 0)) or _TTL_DEFAULT
-        self._beating = asyncio.get_running_loop().create_task(self._beat())
+        self._beating = scope.cluster.spawn(self._beat())
         self._begin_checks()
         return self
 
@@ -79,8 +92,11 @@ class Registered:
 
         A function that is not a coroutine runs in a thread of its own.
         """
-        self._check = Check(function, every, timeout, failures)
-        if self._beating is None:
+        return self._use(Check(function, every, timeout, failures))
+
+    def _use(self, check: Check) -> Registered:
+        self._check = check
+        if self._beating is None or self._process != os.getpid():
             self._health = "HEALTH_STARTING"
         else:
             self._begin_checks()
@@ -89,7 +105,7 @@ class Registered:
     def _begin_checks(self) -> None:
         self._end_checks()
         if self._check is not None:
-            self._checking = asyncio.get_running_loop().create_task(self._check.run(self.health))
+            self._checking = self._scopes.open().cluster.spawn(self._check.run(self.health))
 
     def _end_checks(self) -> None:
         if self._checking is not None:
@@ -100,26 +116,63 @@ class Registered:
         if health not in ("starting", "passing", "warning", "critical"):
             raise ValueError(f"{health!r} is no health; choose starting, passing, warning or critical")
         self._health, self._note = f"HEALTH_{health.upper()}", note
-        self._changed.set()
+        self._changed.set("due")
 
-    def on_replaced(self, callback: Callable[[], None]) -> None:
+    def on_replaced(self, callback: Callable[[], object]) -> None:
         """Call `callback` when another process has taken the ID. This one then sends nothing more."""
         self._replaced.append(callback)
 
+    async def drain(self, deadline: float = 300.0, reason: str = "") -> None:
+        """Stop new traffic to the instance. Its remaining work may be cut off after `deadline` seconds.
+
+        Raise `Refused` if fewer instances than the service's policy requires would remain.
+        """
+        seconds = max(_clock.whole_seconds("deadline", deadline), 1)
+        change = {"drain": {"deadline_s": seconds, "reason": reason}}
+        await self._set(change)
+        self._drain = change
+
+    async def undrain(self) -> None:
+        """Let the instance receive traffic again."""
+        self._drain = None
+        await self._set({"undrain": True})
+
+    async def _set(self, change: Message) -> None:
+        request = {"service": self._registration["service"], "id": self._registration["id"], **change}
+        outcome = "NOT_REGISTERED"
+        if request["id"]:
+            outcome = (await self._scopes.call("/v1/registry/set-instance", request)).get("outcome", "")
+        if outcome != "SET":
+            why = "too few instances would remain" if outcome == "MIN_AVAILABLE" else "it is not registered"
+            raise Refused(
+                f"cannot change instance {request['id']} of {request['service']}: {why}", reason=outcome
+            )
+
     async def deregister(self) -> None:
         """Remove the instance at once."""
+        if self._process == os.getpid():
+            await self._remove()
+
+    def _remove(self) -> Coroutine[Any, Any, Message]:
+        """Stop the heartbeats now, and return the call that removes this incarnation."""
+        self._stop_tasks()
+        self._process = 0
+        self._drain = None
+        self._scopes.current().cleanups.pop(self.deregister, None)
+        request = {name: self._registration[name] for name in ("service", "id", "incarnation")}
+        return self._scopes.call("/v1/registry/deregister", request)
+
+    def _stop_tasks(self) -> None:
         self._end_checks()
         if self._beating is not None:
             self._beating.cancel()
-        names = ("service", "id", "incarnation")
-        request = {name: self._registration[name] for name in names}
-        await self._cluster.call("/v1/registry/deregister", request)
+            self._beating = None
 
     async def __aenter__(self) -> Registered:
         return await self.register()
 
     async def __aexit__(self, *_error: object) -> None:
-        await self.deregister()
+        await best_effort(self.deregister())
 
     async def _register(self, takeover: bool) -> Message:
         request = {
@@ -128,11 +181,13 @@ class Registered:
             "note": self._note,
             "takeover": takeover,
         }
-        return await self._cluster.call("/v1/registry/register", request)
+        return await self._scopes.call("/v1/registry/register", request)
 
     async def _register_again(self) -> bool:
         """Register what the registry has lost. Return false if another process has taken the ID."""
         told = await self._register(False)
+        if self._drain is not None and told.get("outcome") == "REGISTERED":
+            await self._set({**self._drain, "force": True})
         known = told.get("instance", {}).get("registration", {})
         is_ours = int(known.get("incarnation", 0)) == self._registration["incarnation"]
         return told.get("outcome") == "REGISTERED" or (told.get("outcome") == "SUPERSEDED" and is_ours)
@@ -141,9 +196,8 @@ class Registered:
         backoff, sent = Backoff(), _clock.now()
         while True:
             due = sent + self._ttl / 3 * random.uniform(0.9, 1.1)
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), max(due - _clock.now(), 0.0))
-            self._changed.clear()
+            await wait_any(self._changed, timeout=due - _clock.now())
+            self._changed = Latch()
             now = _clock.now()
             heartbeat = {
                 "service": self._registration["service"],
@@ -153,20 +207,22 @@ class Registered:
                 "note": self._note,
             }
             try:
-                told = await self._cluster.once(
+                told = await self._scopes.current().cluster.once(
                     "/v1/registry/beat", {"heartbeats": [heartbeat]}, self._ttl / 6
                 )
                 result = told["results"][0]
                 if result.get("outcome") == "NOT_REGISTERED":
                     result = {"outcome": "ALIVE" if await self._register_again() else "SUPERSEDED"}
-            except (Fault, Error):
-                self._changed.set()
+            except (Fault, Error) as error:
+                log.info("cannot send the heartbeat of instance %s: %s", heartbeat["id"], error)
+                self._changed.set("due")
                 await asyncio.sleep(min(backoff.pause(), self._ttl / 6))
                 continue
             if result.get("outcome") == "SUPERSEDED":
                 self._end_checks()
+                log.warning("another process has registered as instance %s", heartbeat["id"])
                 for callback in self._replaced:
-                    callback()
+                    on_loop(callback)
                 return
             self._ttl = float(result.get("ttl_s", 0)) or self._ttl
             backoff, sent = Backoff(), now
@@ -183,7 +239,7 @@ def registration(
     zone: str,
     version: str,
     weight: int | None,
-    ttl: int,
+    ttl: float,
 ) -> Message:
     """Return the description of an instance of this process."""
     name = socket.gethostname()
@@ -191,101 +247,11 @@ def registration(
     listed += [{"name": key, "host": at[0], "port": at[1]} for key, at in (endpoints or {}).items()]
     described = {
         "service": service,
-        "id": id or f"{name}-{secrets.token_hex(4)}",
-        "incarnation": time.time_ns() // 1_000_000,
+        "id": id,
         "endpoints": listed,
         "labels": dict(labels or {}),
         "version": version,
         "zone": zone,
-        "ttl_s": ttl,
+        "ttl_s": _clock.whole_seconds("ttl", ttl),
     }
     return described if weight is None else {**described, "weight": weight}
-
-
-class Resolver:
-    """The routable instances of a service, kept up to date.
-
-    While no member answers, the instances that were known last remain.
-    """
-
-    def __init__(self, cluster: Cluster, service: str) -> None:
-        self._feed_question: Message = {"services": {"service": service}, "selector": {"routable": True}}
-        self._feed = cluster.feed("/v1/registry/watch", self._feed_question)
-        self._known: dict[str, Instance] = {}
-        self._heard = _clock.now()
-        self._is_known = asyncio.Event()
-        self._failure: Error | None = None
-        self._watching = asyncio.get_running_loop().create_task(self._watch(self._feed))
-
-    async def ready(self) -> Resolver:
-        """Wait until the current instances are known."""
-        await self._is_known.wait()
-        if self._failure is not None:
-            raise self._failure
-        return self
-
-    @property
-    def all(self) -> list[Instance]:
-        """All instances, ordered by ID."""
-        return [instance for _, instance in sorted(self._known.items())]
-
-    @property
-    def age(self) -> float:
-        """Seconds since the registry was last heard. It sends a sign of life every ten seconds."""
-        return _clock.now() - self._heard
-
-    def pick(self) -> Instance | None:
-        """Return a random instance by weight, or `None` if there is none."""
-        able = [instance for instance in self._known.values() if instance.weight > 0]
-        return random.choices(able, [instance.weight for instance in able])[0] if able else None
-
-    def close(self) -> None:
-        """Stop to follow the registry."""
-        self._watching.cancel()
-
-    async def _watch(self, feed: AsyncGenerator[Message, None]) -> None:
-        snapshot: dict[str, Instance] = {}
-        try:
-            async for told in feed:
-                self._heard = _clock.now()
-                if not told or "reset" in told:
-                    snapshot = {}
-                elif "snapshot_part" in told:
-                    snapshot.update(_instances(told["snapshot_part"].get("instances", [])))
-                elif "snapshot_end" in told:
-                    self._known, snapshot = snapshot, {}
-                    self._feed_question["after_revision"] = told["snapshot_end"]["revision"]
-                    self._is_known.set()
-                elif "delta" in told:
-                    delta = told["delta"]
-                    known = {**self._known, **_instances(delta.get("upserts", []))}
-                    for removal in delta.get("removals", []):
-                        known.pop(removal["id"], None)
-                    self._known, self._feed_question["after_revision"] = known, delta["revision"]
-                elif "bookmark" in told:
-                    self._feed_question["after_revision"] = told["bookmark"]["revision"]
-        except Error as error:
-            self._failure = error
-            self._is_known.set()
-        finally:
-            await feed.aclose()
-
-
-def _instances(told: list[Message]) -> dict[str, Instance]:
-    return {instance.id: instance for instance in map(_instance, told)}
-
-
-def _instance(told: Message) -> Instance:
-    own = told["registration"]
-    listed = own.get("endpoints", [])
-    first = listed[0] if listed else {}
-    return Instance(
-        id=str(own["id"]),
-        host=str(first.get("host", "")),
-        port=int(first.get("port", 0)),
-        labels=own.get("labels", {}),
-        zone=str(own.get("zone", "")),
-        version=str(own.get("version", "")),
-        weight=int(told.get("weight", 0)),
-        endpoints={str(one.get("name", "")): (str(one["host"]), int(one["port"])) for one in listed},
-    )

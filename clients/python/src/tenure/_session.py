@@ -1,6 +1,6 @@
-"""Sessions: leases that are renewed while this process lives.
+"""Leases that are renewed while this process lives.
 
-A session tells by this machine's clock when it must be treated as lost, whatever the network does.
+A lease tells by this machine's clock when it must be treated as lost, whatever the network does.
 """
 
 from __future__ import annotations
@@ -9,198 +9,145 @@ import asyncio
 import os
 import random
 import secrets
-import threading
-from collections.abc import Mapping
-from typing import Callable
 
 from . import _clock
 from ._backoff import Backoff
-from ._cluster import Cluster, Fault
+from ._callbacks import log
+from ._cluster import Cluster
 from ._deadline import Deadline
+from ._latch import Latch, schedule
+from ._responses import Fault
 from .errors import Error, Lost, Refused
 
-#: Longest sleep before the clock is read again. Timers stop while a machine is suspended, the clock does not.
-_LOOK = 0.5
-_UNIMPLEMENTED = 12
-_NOT_FOUND = 5
-_NOT_RENEWED = "no renewal was confirmed in time"
-
-
-class Loss:
-    """Tells once that something has ended, and why. Safe to use from any thread."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._callbacks: dict[int, Callable[[str], object]] = {}
-        self._count = 0
-        self._process = os.getpid()
-        self._reason = ""
-
-    @property
-    def reason(self) -> str:
-        """The reason, or an empty text."""
-        if not self._reason and os.getpid() != self._process:
-            self._reason = "it belongs to the process that forked this one"
-        return self._reason
-
-    def set(self, reason: str) -> None:
-        """Set the reason and call the callbacks. Only the first reason counts."""
-        with self._lock:
-            if self._reason:
-                return
-            self._reason = reason
-            callbacks = list(self._callbacks.values())
-            self._callbacks.clear()
-        for callback in callbacks:
-            callback(reason)
-
-    def on_set(self, callback: Callable[[str], object]) -> Callable[[], None]:
-        """Call `callback` with the reason once it is set. Return a function that takes this back."""
-        with self._lock:
-            if not self._reason:
-                self._count += 1
-                number = self._count
-                self._callbacks[number] = callback
-                return lambda: self._forget(number)
-        callback(self._reason)
-        return lambda: None
-
-    def _forget(self, number: int) -> None:
-        with self._lock:
-            self._callbacks.pop(number, None)
-
-    async def wait(self) -> str:
-        """Wait for the reason."""
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[str] = loop.create_future()
-
-        def finish(reason: str) -> None:
-            if not done.done():
-                done.set_result(reason)
-
-        forget = self.on_set(lambda reason: loop.call_soon_threadsafe(finish, reason))
-        try:
-            return await done
-        finally:
-            forget()
+NOT_FOUND = 5
+CLOSED = "it was closed"
+_FORKED = "it belongs to the process that forked this one"
 
 
 class Session:
     """A lease that is renewed until it is closed or lost."""
 
-    def __init__(self, cluster: Cluster, identity: int, deadline: Deadline, is_lease: bool) -> None:
-        self._cluster = cluster
-        self._deadline = deadline
-        self._is_lease = is_lease
+    def __init__(self, cluster: Cluster, identity: int, deadline: Deadline) -> None:
+        self.cluster = cluster
+        self.deadline = deadline
         #: The lease ID. Keys can be attached to it.
         self.id = identity
-        self.loss = Loss()
-        self._renewal = asyncio.get_running_loop().create_task(self._renew())
+        self.loss = Latch()
+        self._process = os.getpid()
+        self._tasks = [cluster.spawn(self._renew())]
+        self._timer = cluster.loop.call_soon(self._watch_deadline)
+        self.loss.on_set(lambda _: schedule(cluster.loop, self._on_lost))
 
     @staticmethod
-    async def open(
-        cluster: Cluster, ttl: float, labels: Mapping[str, str] | None = None, *, lease_only: bool = False
-    ) -> Session:
-        """Open a session. With `lease_only`, or if the server has no sessions, it is a plain lease."""
-        seconds, key, sent = max(int(ttl), 1), secrets.token_hex(16), _clock.now()
-        if not lease_only:
-            request = {"ttl": seconds, "labels": dict(labels or {}), "client_key": key}
-            try:
-                told = (await cluster.call("/v1/sessions/open", request))["session"]
-                deadline = Deadline.confirmed(float(told["ttl"]), sent, _clock.now())
-                return Session(cluster, int(told["id"]), deadline, False)
-            except Refused as error:
-                if error.code not in (_UNIMPLEMENTED, _NOT_FOUND, 0):
-                    raise
+    async def grant(cluster: Cluster, ttl: int) -> Session:
+        """Grant a plain etcd lease."""
         # The ID is chosen here, so that a repeated request grants no second lease.
         identity = secrets.randbits(62) + 1
-        sent = _clock.now()
-        request = {"ID": identity, "TTL": seconds}
+        sent: list[float] = []
         try:
-            granted = int((await cluster.call("/v3/lease/grant", request))["TTL"])
+            response = await cluster.call("/v3/lease/grant", {"ID": identity, "TTL": ttl}, sent=sent)
         except Refused as error:
             if "already exists" not in str(error):
                 raise
-            granted = seconds
-        return Session(cluster, identity, Deadline.confirmed(granted, sent, _clock.now()), True)
+            response = await cluster.call("/v3/lease/keepalive", {"ID": identity}, sent=sent)
+
+        deadline = Deadline.confirmed(float(response.get("TTL", 0)), sent[-1], _clock.now())
+        return Session(cluster, identity, deadline)
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a copy in a forked process, which must not use it."""
+        return os.getpid() != self._process
+
+    @property
+    def is_renewed(self) -> bool:
+        """Whether the session is valid and its renewals continue."""
+        return bool(self.remaining) and not self._tasks[0].done()
 
     @property
     def remaining(self) -> float:
         """Seconds for which everything that depends on the session may still be relied on."""
-        if self.loss.reason:
+        if self.is_inherited:
             return 0.0
-        left = self._deadline.stop_at - _clock.now()
+        left = self.deadline.stop_at - _clock.now()
         if left <= 0:
-            self.loss.set(_NOT_RENEWED)
-            return 0.0
-        return left
+            self.loss.set("no renewal was confirmed in time")
+        return 0.0 if self.loss.reason else left
 
     @property
     def remaining_at_server(self) -> float:
         """Seconds after which the server may grant to others what the session holds."""
-        return max(self._deadline.end_at - _clock.now(), 0.0)
+        return max(self.deadline.end_at - _clock.now(), 0.0)
 
     def check(self) -> None:
         """Raise `Lost` if the session has ended. Sends no request."""
         if not self.remaining:
-            raise Lost(self.loss.reason)
+            raise Lost(self.loss.reason or _FORKED)
 
     def stop_renewing(self) -> None:
         """Let the session end after its TTL."""
-        self._renewal.cancel()
-        left = self._deadline.stop_at - _clock.now()
-        asyncio.get_running_loop().call_later(max(left, 0.0), self.loss.set, _NOT_RENEWED)
+        self._tasks[0].cancel()
 
     async def close(self) -> None:
         """End the session at once, with everything that it holds."""
-        self._renewal.cancel()
-        self.loss.set("it was closed")
-        if self._is_lease:
-            try:
-                await self._cluster.call("/v3/lease/revoke", {"ID": self.id})
-            except Refused as error:
-                if error.code != _NOT_FOUND:
-                    raise
-        else:
-            await self._cluster.call("/v1/sessions/close", {"session": self.id})
+        if self.is_inherited or (self.cluster.is_closed and self.loss.reason == CLOSED):
+            return
+
+        self.loss.set(CLOSED)
+        try:
+            await self.cluster.call("/v3/lease/revoke", {"ID": self.id})
+        except Refused as error:
+            if error.code != NOT_FOUND:
+                raise
+
+    def _watch_deadline(self) -> None:
+        if left := self.remaining:
+            self._timer = self.cluster.loop.call_later(min(left, _clock.TICK), self._watch_deadline)
+
+    def _on_lost(self) -> None:
+        self._timer.cancel()
+        for task in self._tasks:
+            task.cancel()
+        if self.loss.reason != CLOSED:
+            log.warning("session %x is lost: %s", self.id, self.loss.reason)
+
+    def _on_renewal(self, error: Exception | None) -> None:
+        if error is not None:
+            log.info("cannot renew session %x, %.1f s left: %s", self.id, self.remaining, error)
 
     async def _renew(self) -> None:
         backoff = Backoff()
+        due = self.deadline.beat_at(random.random())
         while True:
-            await _sleep_until(self._deadline.beat_at(random.random()))
+            await _clock.sleep_until(due)
             # A session that was reported as lost must not be renewed, as it would come back to life.
             if not self.remaining:
                 return
-            sent, bound = _clock.now(), min(self._deadline.attempt, self.remaining)
+
+            sent = _clock.now()
             try:
-                ttl, reason = await self._beat(bound)
-            except (Fault, Error):
-                # Any error is repeated. Only the deadline ends the session.
-                await asyncio.sleep(min(backoff.pause(), bound, self.remaining))
-                continue
-            if not ttl:
-                self.loss.set(reason)
+                ttl = await self._beat()
+            except Lost as error:
+                self.loss.set(str(error))
                 return
+            except (Fault, Error) as error:
+                # Any other error is retried, more often as the deadline approaches.
+                self._on_renewal(error)
+                await asyncio.sleep(min(backoff.pause(), max(self.remaining / 8, 0.02)))
+                continue
+
             # The confirmation may arrive too late, for example if this process was suspended.
             if not self.remaining:
                 return
-            self._deadline = self._deadline.renewed(ttl, sent, _clock.now())
+            self.deadline = self.deadline.renewed(ttl, sent, _clock.now())
+            self._on_renewal(None)
             backoff = Backoff()
+            due = self.deadline.beat_at(random.random())
 
-    async def _beat(self, bound: float) -> tuple[float, str]:
-        """Return the new TTL, or 0 and the reason why the session has ended."""
-        if self._is_lease:
-            told = (await self._cluster.once("/v3/lease/keepalive", {"ID": self.id}, bound))["result"]
-            return float(told.get("TTL", 0)), "the server ended it"
-        beat = (await self._cluster.once("/v1/sessions/beat", {"sessions": [self.id]}, bound))["beats"][0]
-        ended = beat.get("ended", {})
-        why = " ".join(part for part in (ended.get("how", "").lower(), ended.get("reason", "")) if part)
-        return float(beat.get("ttl", 0)), f"the server ended it: {why}" if why else "the server ended it"
-
-
-async def _sleep_until(moment: float) -> None:
-    while True:
-        left = moment - _clock.now()
-        if left <= 0:
-            return
-        await asyncio.sleep(min(left, _LOOK))
+    async def _beat(self) -> float:
+        """Renew once and return the new TTL. Raise `Lost` if the session has ended."""
+        response = await self.cluster.once("/v3/lease/keepalive", {"ID": self.id}, self.deadline.attempt)
+        ttl = float(response.get("TTL", 0))
+        if ttl <= 0:
+            raise Lost("the server ended it")
+        return ttl

@@ -10,32 +10,43 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Callable, TypeVar
 
-from ._cluster import Cluster, Options
-from ._election import Candidacy, Election, Event, Leader, Term
-from ._held import Held
-from ._kv import Change, Compare, Delete, Get, Key, Kv, Pair, Put, TxnResult
+from ._clock import whole_seconds
+from ._election import Candidacy, Candidate, Election, Term
+from ._feed import Feed
+from ._held import Held, innermost
+from ._kv import Change, Compare, Delete, Get, Key, Kv, Listing, Pair, Put, TxnResult
 from ._lock import Lock, Locked, Names
-from ._registry import Instance, Registered, Resolver, registration
+from ._lock_info import Contender, LockInfo
+from ._observer import Event, Leader
+from ._options import Options
+from ._registry import Registered, registration
+from ._resolver import Instance, Resolver
+from ._scope import Scopes
 from ._session import Session
 
 __all__ = [
     "Candidacy",
+    "Candidate",
     "Change",
     "Client",
     "Compare",
+    "Contender",
     "Delete",
     "Election",
     "Event",
+    "Feed",
     "Get",
     "Held",
     "Instance",
     "Key",
     "Kv",
     "Leader",
+    "Listing",
     "Lock",
+    "LockInfo",
     "Locked",
     "Pair",
     "Put",
@@ -44,13 +55,14 @@ __all__ = [
     "Session",
     "Term",
     "TxnResult",
+    "current",
 ]
 
 _Result = TypeVar("_Result")
 
 
 class Client:
-    """A cluster. `endpoints` are the members' addresses, separated by commas.
+    """A cluster. `endpoints` are the members' addresses, as a list or separated by commas.
 
     What is not given comes from the environment variables of the command line: `TENURE_ENDPOINTS`,
     `TENURE_CACERT`, `TENURE_CERT`, `TENURE_KEY`, `TENURE_USER` and `TENURE_PASSWORD`.
@@ -58,7 +70,7 @@ class Client:
 
     def __init__(
         self,
-        endpoints: str = "",
+        endpoints: str | Sequence[str] = "",
         *,
         ca: str = "",
         cert: str = "",
@@ -72,30 +84,42 @@ class Client:
         `user` is `NAME:PASSWORD`. `timeout` is the time limit for a call, with all its attempts.
         `ttl` says how long others wait for what this process holds if it dies.
         """
-        self._cluster = Cluster(Options(endpoints, ca, cert, key, user, timeout))
-        self._ttl = ttl
-        self._session: asyncio.Future[Session] | None = None
+        options = Options(endpoints, ca, cert, key, user, timeout)
+        self._scopes = Scopes(options, max(whole_seconds("ttl", ttl), 1))
         #: Keys and values.
-        self.kv = Kv(self._cluster)
+        self.kv = Kv(self._scopes)
 
     async def __aenter__(self) -> Client:
+        self._scopes.reopen()
         return self
 
     async def __aexit__(self, *_error: object) -> None:
         await self.close()
 
     async def close(self) -> None:
-        """Release everything that this client holds, and close its connections."""
-        opened, self._session = self._session, None
-        try:
-            if opened is not None and opened.done() and not opened.exception():
-                await opened.result().close()
-        finally:
-            self._cluster.close()
+        """End everything that this client holds, runs or waits for, and close its connections.
+
+        Blocks that hold a grant are cancelled first. One that has not ended after 5 s keeps its grant
+        until it does, or until the TTL has passed.
+        """
+        await self._scopes.close(asyncio.current_task())
+
+    @property
+    def state(self) -> str:
+        """`connected`, `suspended` or `lost`; empty before the first request."""
+        return self._scopes.state.value
+
+    def on_state(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` with each new `state`.
+
+        `suspended`: the cluster does not respond, but grants are valid until their deadline.
+        `lost`: a session has ended, with all its grants. Later calls open a new one.
+        """
+        self._scopes.state.callbacks.append(callback)
 
     async def lease(self, ttl: float) -> Session:
         """Grant a lease and renew it until it is closed. Works with every etcd v3 server."""
-        return await Session.open(self._cluster, ttl, lease_only=True)
+        return await self._scopes.lease(max(whole_seconds("ttl", ttl), 1))
 
     def lock(
         self,
@@ -105,9 +129,10 @@ class Client:
         shared: bool = False,
         permits: int = 0,
         of: int = 0,
-        delay: int | None = None,
+        delay: float | None = None,
         labels: Mapping[str, str] | None = None,
         hold_at_most: float | None = None,
+        ttl: float | None = None,
     ) -> Lock:
         """Describe a lock, or several of which all or none are acquired.
 
@@ -116,14 +141,14 @@ class Client:
             wait: Seconds to wait; 0 fails at once, `None` waits for ever.
             shared: Hold it together with other shared holders.
             permits: Take so many permits of a semaphore that has `of`.
-            of: Number of permits of the semaphore.
+            of: Number of permits of the semaphore. Without `permits`, one is taken.
             delay: If this holder is lost, others get the lock only after so many seconds.
             labels: For people who look at the lock.
             hold_at_most: Seconds after which the lock is lost even if the work hangs.
+            ttl: Replaces the client's TTL for this lock.
         """
         return Lock(
-            self._cluster,
-            self._shared_session if hold_at_most is None else self._own_session,
+            self._scopes,
             names,
             wait=wait,
             shared=shared,
@@ -132,6 +157,7 @@ class Client:
             delay=delay,
             labels=labels,
             hold_at_most=hold_at_most,
+            ttl=ttl,
         )
 
     def locked(
@@ -140,6 +166,9 @@ class Client:
         """Run a function only while it holds a lock. `{...}` in the name stands for an argument."""
 
         def decorate(function: Callable[..., Awaitable[_Result]]) -> Callable[..., Awaitable[_Result]]:
+            if inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function):
+                raise TypeError(f"cannot lock the generator {function!r}; acquire the lock around its loop")
+
             @functools.wraps(function)
             async def run(*args: Any, **kwargs: Any) -> _Result:
                 async with self.lock(name_for(name, function, args, kwargs), **options):
@@ -151,7 +180,7 @@ class Client:
 
     def election(self, name: str) -> Election:
         """Return an election."""
-        return Election(self._cluster, self._shared_session, name)
+        return Election(self._scopes, name)
 
     def register(
         self,
@@ -165,7 +194,7 @@ class Client:
         zone: str = "",
         version: str = "",
         weight: int | None = None,
-        ttl: int = 0,
+        ttl: float = 0,
         takeover: bool = False,
     ) -> Registered:
         """Describe an instance of a service. `async with` registers it and deregisters it.
@@ -195,26 +224,16 @@ class Client:
             weight=weight,
             ttl=ttl,
         )
-        return Registered(self._cluster, described, takeover)
+        return Registered(self._scopes, described, takeover)
 
     async def resolve(self, service: str) -> Resolver:
         """Find the instances of a service, and keep them up to date."""
-        return await Resolver(self._cluster, service).ready()
+        return await Resolver(self._scopes, service).ready()
 
-    async def _own_session(self) -> Session:
-        return await Session.open(self._cluster, self._ttl)
 
-    async def _shared_session(self) -> Session:
-        """Return the session on which everything of this process depends. Open it if there is none."""
-        opened = self._session
-        if opened is not None and opened.done():
-            if opened.cancelled() or opened.exception() or not opened.result().remaining:
-                opened = None
-            else:
-                return opened.result()
-        if opened is None:
-            opened = self._session = asyncio.ensure_future(self._own_session())
-        return await asyncio.shield(opened)
+def current() -> Held:
+    """Return the grant of the innermost `async with` block or `locked` function around the caller."""
+    return innermost(Held)
 
 
 def name_for(

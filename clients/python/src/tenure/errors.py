@@ -16,7 +16,7 @@ class OutcomeUnknown(Error):
 
 
 class Busy(Error):
-    """The lock was not granted within the time to wait."""
+    """The lock or term was not granted within the time to wait."""
 
 
 class Lost(Error):
@@ -40,3 +40,14 @@ class Refused(Error):
 
 class Compacted(Refused):
     """The requested revision is no longer available. Read the current state and continue from there."""
+
+
+class Deadlock(Busy):
+    """The caller would wait for a lock or term that an enclosing `with` block of its own holds."""
+
+
+class Closed(Error):
+    """The client was closed."""
+
+    def __init__(self, text: str = "the client was closed") -> None:
+        super().__init__(text)

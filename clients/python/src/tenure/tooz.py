@@ -3,6 +3,7 @@
     get_coordinator("tenure://10.0.0.7:2379", b"me")
 
 Members of groups are keys of a lease that this process renews, so `heartbeat` need not be called.
+If the lease was lost, for example in a long pause, `heartbeat` and `run_watchers` rejoin the groups.
 Locks and leaders are locks of Tenure. The options `ca`, `cert`, `key` and `user` are those of
 `tenure.Client`, `endpoints` names further members, and `ttl` is the time after which others notice
 that this process has died.
@@ -10,14 +11,29 @@ that this process has died.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Callable
 from urllib.parse import quote, unquote_to_bytes
 
-from tooz import coordination, locking, utils
+from tooz import ToozError, coordination, locking, utils
 
-from . import Busy, Client, Delete, Error, Get, Key, Lease, Locked, Lost, OutcomeUnknown, Put, Unavailable
+from . import (
+    Busy,
+    Client,
+    Delete,
+    Error,
+    Get,
+    Key,
+    Lease,
+    Locked,
+    Lost,
+    OutcomeUnknown,
+    Put,
+    Stale,
+    Unavailable,
+)
 
 _TTL = 30
 _GROUPS, _MEMBERS, _LEADERS = "tooz/groups/", "tooz/members/", "tooz/leaders/"
@@ -33,7 +49,7 @@ def _errors() -> Iterator[None]:
     except OutcomeUnknown as error:
         raise coordination.OperationTimedOut(str(error)) from error
     except Error as error:
-        raise coordination.tooz.ToozError(str(error)) from error
+        raise ToozError(str(error)) from error
 
 
 class ToozLock(locking.Lock):
@@ -42,8 +58,14 @@ class ToozLock(locking.Lock):
     def __init__(self, client: Client, name: bytes) -> None:
         super().__init__(name)
         self._client, self._path = client, f"tooz/{quote(name, safe='')}"
-        # A shared lock may be held several times.
-        self._held: list[Locked] = []
+        # With the acquiring thread. A shared lock may be held several times, and so may a lost one.
+        self._held: list[tuple[int, Locked]] = []
+
+    def _own(self) -> tuple[int, Locked] | None:
+        """Return this thread's latest grant or, as any thread may release, the latest of all."""
+        held = self._held.copy()
+        own = [entry for entry in held if entry[0] == threading.get_ident()]
+        return (own or held)[-1] if held else None
 
     def acquire(
         self, blocking: bool | float = True, shared: bool = False, timeout: int | None = None
@@ -52,16 +74,20 @@ class ToozLock(locking.Lock):
         wait = timeout if blocking is True else float(blocking)
         with _errors():
             try:
-                self._held.append(self._client.lock(self._path, wait=wait, shared=shared).acquire())
+                held = self._client.lock(self._path, wait=wait, shared=shared).acquire()
             except Busy:
                 return False
+        self._held.append((threading.get_ident(), held))
         return True
 
     def release(self) -> bool:
         """Return whether the lock was held."""
-        if not self._held:
+        entry = self._own()
+        if entry is None:
             return False
-        held = self._held.pop()
+
+        self._held.remove(entry)
+        held = entry[1]
         is_held = not held.lost.is_set()
         with _errors():
             held.release()
@@ -74,13 +100,8 @@ class ToozLock(locking.Lock):
     @property
     def acquired(self) -> bool:
         """Whether the lock is held."""
-        if not self._held:
-            return False
-        try:
-            self._held[-1].check()
-        except Lost:
-            return False
-        return True
+        entry = self._own()
+        return entry is not None and not entry[1].lost.is_set()
 
 
 class ToozDriver(
@@ -97,37 +118,87 @@ class ToozDriver(
         coordination.Characteristics.SERIALIZABLE,
     )
 
-    def __init__(self, member_id: bytes, parsed_url: Any, options: Mapping[str, Any]) -> None:
+    def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(member_id, parsed_url, options)
         given = utils.collapse(options)
         scheme = "https" if parsed_url.scheme.endswith("https") else "http"
-        first = f"{scheme}://{parsed_url.hostname or '127.0.0.1'}:{parsed_url.port or 2379}"
-        endpoints = ",".join(filter(None, (first, given.get("endpoints"))))
-        self._ttl = int(given.get("ttl", _TTL))
+        members = [
+            parsed_url.netloc.rpartition("@")[2] or "127.0.0.1",
+            *given.get("endpoints", "").split(","),
+        ]
+        endpoints = [one if ":/" in one else f"{scheme}://{one.strip()}" for one in members if one]
+        self._ttl = float(given.get("ttl", _TTL))
         access = {name: given[name] for name in ("ca", "cert", "key", "user") if name in given}
-        self._make = lambda: Client(endpoints, ttl=self._ttl, **access)
-        self._client: Client = self._make()
+        self._client = Client(endpoints, ttl=self._ttl, **access)
         self._lease: Lease | None = None
         self._leading: dict[bytes, Locked] = {}
+        #: This member's encoded capabilities and the lease of its key, by group.
+        self._memberships: dict[bytes, tuple[bytes, int]] = {}
+        #: Guards the lease and the memberships.
+        self._mutex = threading.RLock()
 
     def _start(self) -> None:
         super()._start()
+        # Reopens the client after `stop`.
+        self._client.__enter__()
         with _errors():
-            self._client = self._make()
-            self._lease = self._client.lease(self._ttl)
+            self._lease_id()
 
     def _stop(self) -> None:
-        with _errors():
-            for group in list(self._leading):
-                self.stand_down_group_leader(group)
-            if self._lease is not None:
-                self._lease.close()
-            self._client.close()
+        self._leading.clear()
+        self._memberships.clear()
+        self._client.close()
         super()._stop()
+
+    def _lease_id(self) -> int:
+        """Return the ID of a valid lease, replacing a lost one."""
+        with self._mutex:
+            if self._lease is not None:
+                with suppress(Lost):
+                    self._lease.check()
+                    return self._lease.id
+                # The server may still have its keys.
+                self._lease.close()
+
+            self._lease = self._client.lease(self._ttl)
+            return self._lease.id
+
+    def heartbeat(self) -> float:
+        """Rejoin the groups if the lease was lost. Return the seconds within which to call again."""
+        with _errors(), self._mutex:
+            for group, (capabilities, lease) in list(self._memberships.items()):
+                if lease != self._lease_id():
+                    try:
+                        self._join(group, capabilities)
+                    except (coordination.GroupNotCreated, coordination.MemberAlreadyExist):
+                        del self._memberships[group]
+                        self._joined_groups.discard(group)
+        return self._ttl
+
+    def _join(self, group_id: bytes, capabilities: bytes) -> None:
+        key = self._member(group_id, self._member_id)
+        group = _GROUPS + _path(group_id)
+        lease = self._lease_id()
+        joined = self._client.kv.txn(
+            [Key(group).version > 0, Key(key).version == 0],
+            then=[Put(key, capabilities, lease)],
+            otherwise=[Get(group), Get(key)],
+        )
+
+        if not joined.succeeded:
+            if not joined.found[0]:
+                raise coordination.GroupNotCreated(group_id)
+            # A key with this lease that is not on record stems from an attempt whose response was lost.
+            is_on_record = self._memberships.get(group_id, (b"", 0))[1] == lease
+            if is_on_record or joined.found[1][0].lease != lease:
+                raise coordination.MemberAlreadyExist(group_id, self._member_id)
+
+        self._memberships[group_id] = (capabilities, lease)
+        self._joined_groups.add(group_id)
 
     def _later(self, work: Callable[[], Any]) -> Any:
         def run() -> Any:
-            with _errors():
+            with _errors(), self._mutex:
                 return work()
 
         return coordination.CoordinatorResult(self._executor.submit(run))
@@ -164,28 +235,13 @@ class ToozDriver(
 
     def join_group(self, group_id: bytes, capabilities: Any = b"") -> Any:
         """Become a member until this process leaves or ends."""
-
-        def join() -> None:
-            assert self._lease is not None
-            key, group = self._member(group_id, self._member_id), _GROUPS + _path(group_id)
-            joined = self._client.kv.txn(
-                [Key(group).version > 0, Key(key).version == 0],
-                then=[Put(key, utils.dumps(capabilities), self._lease.id)],
-                otherwise=[Get(group)],
-            )
-            if not joined.succeeded:
-                known = joined.found[0]
-                if not known:
-                    raise coordination.GroupNotCreated(group_id)
-                raise coordination.MemberAlreadyExist(group_id, self._member_id)
-            self._joined_groups.add(group_id)
-
-        return self._later(join)
+        return self._later(lambda: self._join(group_id, utils.dumps(capabilities)))
 
     def leave_group(self, group_id: bytes) -> Any:
         """End the membership."""
 
         def leave() -> None:
+            self._memberships.pop(group_id, None)
             key = self._member(group_id, self._member_id)
             self._members(group_id)
             if not self._client.kv.txn([Key(key).version > 0], then=[Delete(key)]).succeeded:
@@ -213,12 +269,14 @@ class ToozDriver(
         """Change what this member says of itself."""
 
         def update() -> None:
-            assert self._lease is not None
+            self.heartbeat()
             self._members(group_id)
             key = self._member(group_id, self._member_id)
-            put = Put(key, utils.dumps(capabilities), self._lease.id)
+            membership = (utils.dumps(capabilities), self._lease_id())
+            put = Put(key, *membership)
             if not self._client.kv.txn([Key(key).version > 0], then=[put]).succeeded:
                 raise coordination.MemberNotJoined(group_id, self._member_id)
+            self._memberships[group_id] = membership
 
         return self._later(update)
 
@@ -233,23 +291,30 @@ class ToozDriver(
 
     def run_elect_coordinator(self) -> None:
         """Lead each group that has no leader and whose election is watched here."""
-        assert self._lease is not None
         for group in list(self._hooks_elected_leader):
             held = self._leading.get(group)
             if held is not None and not held.lost.is_set():
                 continue
+            self.stand_down_group_leader(group)
+
             path = _LEADERS + _path(group)
             with _errors():
                 try:
                     held = self._client.lock(path, wait=0).acquire()
                 except Busy:
                     continue
-                held.kv.put(path, self._member_id, lease=self._lease.id)
+                try:
+                    held.kv.put(path, self._member_id, lease=held._acquisition.session.id)
+                except BaseException:
+                    held.release()
+                    raise
+
             self._leading[group] = held
             self._hooks_elected_leader[group].run(coordination.LeaderElected(group, self._member_id))
 
     def run_watchers(self, timeout: float | None = None) -> list[Any]:
         """Call the functions that watch groups."""
+        self.heartbeat()
         called: list[Any] = super().run_watchers(timeout)
         self.run_elect_coordinator()
         return called
@@ -257,12 +322,17 @@ class ToozDriver(
     def stand_down_group_leader(self, group_id: bytes) -> bool:
         """Return whether this member led the group. It does no longer."""
         held = self._leading.pop(group_id, None)
-        if held is None or held.lost.is_set():
+        if held is None:
             return False
-        with _errors():
-            held.kv.delete(_LEADERS + _path(group_id))
+
+        was_leader = not held.lost.is_set()
+        try:
+            with _errors(), suppress(Stale):
+                if was_leader:
+                    held.kv.delete(_LEADERS + _path(group_id))
+        finally:
             held.release()
-        return True
+        return was_leader
 
     def _member(self, group_id: bytes, member_id: bytes) -> str:
         return f"{_MEMBERS}{_path(group_id)}/{_path(member_id)}"

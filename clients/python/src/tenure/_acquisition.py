@@ -1,0 +1,307 @@
+"""One request for a lock or term, from its first attempt until the server confirms its end."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+import math
+import random
+from collections.abc import Coroutine
+from typing import Any, Callable, TypeVar
+
+from . import _clock
+from ._backoff import Backoff
+from ._callbacks import log, on_loop
+from ._holder import HolderSession, describe_end
+from ._latch import Interrupted, Latch, unless, wait_any
+from ._options import ATTEMPT_TIMEOUT
+from ._responses import Message
+from ._scope import Scopes
+from .errors import Busy, Error, Lost, OutcomeUnknown, Refused, Unavailable
+
+#: Seconds after which a waiter repeats its request even if no report calls for it.
+_REPEAT_AFTER = 30.0
+#: Seconds after which an untracked request with an unknown outcome is ended a second time.
+_LATE_REQUEST = 1.0
+#: Seconds that running code gets to stop when the application itself takes its grant away.
+STOP_GRACE = 2.0
+ENDED = "ACQUISITION_ENDED"
+HELD_TOO_LONG = "it was held for longer than hold_at_most"
+
+
+class Acquisition(abc.ABC):
+    """The life cycle that locks and terms share. Only reading it is safe from other threads."""
+
+    def __init__(self, scopes: Scopes, session: HolderSession, subject: str) -> None:
+        self.scopes = scopes
+        self.session = session
+        self.cluster = session.cluster
+        #: For messages, such as `lock jobs/nightly`.
+        self.subject = subject
+        #: 0 if the acquisition is untracked.
+        self.id = session.add(self)
+        self.grants: list[Message] = []
+        self.token = 0
+        #: Time at which the grant ends even if the session is renewed.
+        self.limit = math.inf
+        #: The thread or task whose `with` block runs under the grant.
+        self.runner: object = None
+        #: The application released the grant while it was valid.
+        self.is_released = False
+
+        #: The grant may no longer be relied on.
+        self.loss = Latch()
+        #: The application's code has stopped, so the end may be acknowledged.
+        self.stopped = Latch()
+        #: Nothing is left to do.
+        self.ended = Latch()
+
+        #: When requests were sent whose responses have not arrived.
+        self._unanswered: list[float] = []
+        #: The server certainly has no trace of this acquisition.
+        self._left_nothing = True
+        self._news = Latch()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._request_seen: tuple[Message, str] | None = None
+        self._listeners: list[Callable[[str], object]] = []
+        self._unsubscribe = session.loss.on_set(self.loss.set)
+
+    @abc.abstractmethod
+    async def request(self, give_up: float) -> list[Message]:
+        """Wait for the grants. Raise `Busy` at the time `give_up`."""
+
+    @abc.abstractmethod
+    async def _release(self) -> bool:
+        """Release the grant by its token. Return whether that ended the acquisition."""
+
+    @abc.abstractmethod
+    async def _leave(self) -> None:
+        """End an untracked acquisition in any state."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a `with` block runs under the grant."""
+        return self.runner is not None and not self.stopped.reason
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the grant may still be relied on."""
+        # The deadline is read before the loss, as a renewal writes them in the opposite order.
+        left = self.session.remaining
+        if left and (left := min(left, self.limit - _clock.now())) <= 0:
+            self.loss.set(HELD_TOO_LONG)
+        return 0.0 if self.loss.reason else left
+
+    def check(self) -> None:
+        """Raise `Lost` if the grant has ended."""
+        if not self.remaining:
+            if not self.loss.reason:
+                self.session.check()
+            raise Lost(self.loss.reason)
+
+    def accept(self, grants: list[Message]) -> None:
+        """Record the grants, and compare them with the newest report, as the response may be old."""
+        self.grants = grants
+        self.token = int(grants[0]["token"])
+        self.session.greatest_token = max(self.session.greatest_token, self.token)
+        self.apply_report()
+
+    def apply_report(self) -> None:
+        """React to the session's newest report."""
+        if not self.id or self.token > self.session.report_revision:
+            return
+
+        entry = self.session.report.get(self.id, {})
+        if not self.token:
+            if entry.get("state") != "WAITING":
+                self._news.set("the state has changed")
+        elif entry.get("state") != "GRANTED" or int(entry.get("token", 0)) != self.token:
+            self._revoke(describe_end("the grant was revoked", entry.get("revocation", {})))
+        elif "handover" in entry:
+            self._announce(entry["handover"], "to_candidate_id")
+        else:
+            self._announce(entry.get("release_requested"), "reason")
+
+    def listen(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` for each request to release or hand over, including a pending one."""
+        self._listeners.append(callback)
+        if self._request_seen is not None and not self.loss.reason:
+            on_loop(callback, self._request_seen[1])
+
+    async def release(self, reason: str, caller: object) -> None:
+        """End the grant on the application's request. Another's block first gets time to stop."""
+        if self.session.is_inherited:
+            return
+        self.is_released |= bool(self.remaining)
+        self.loss.set(reason)
+
+        if self.is_running and self.runner is not caller:
+            # If this wait is cancelled, the end of the block releases the grant.
+            await wait_any(self.stopped, timeout=STOP_GRACE)
+        await self.finish()
+
+    async def finish(self) -> None:
+        """End the acquisition, and wait briefly for the confirmation. Failures are only logged."""
+        self.end()
+        patience = ATTEMPT_TIMEOUT + 1 if self.session.remaining else 1
+        await wait_any(self.ended, timeout=min(patience, self.cluster.options.timeout))
+
+    def end(self) -> None:
+        """End the acquisition in the background. No code may run under its grant any more."""
+        if self.stopped.reason:
+            return
+        if self._left_nothing:
+            self.discard()
+            return
+        self._stop()
+
+        if self.cluster.loop is not asyncio.get_running_loop():
+            # The grant has outlived an `asyncio.run`.
+            self.cluster = self.scopes.current().cluster
+        task = self.cluster.spawn(self._end())
+        task.add_done_callback(lambda _: self.discard())
+        self._tasks.append(task)
+
+    def discard(self) -> None:
+        """Finish locally, as nothing needs to be sent to the server."""
+        if not self.ended.reason:
+            self._stop()
+            self.session.remove(self)
+            self.ended.set("ended")
+
+    def _stop(self) -> None:
+        self.loss.set("it was released")
+        self.stopped.set("stopped")
+        self._unsubscribe()
+        self._listeners.clear()
+        while self._tasks:
+            self._tasks.pop().cancel()
+
+    async def _end(self) -> None:
+        with contextlib.suppress(Error):
+            if self.is_released and not self._unanswered and await self._release():
+                return
+
+        backoff = Backoff()
+        while True:
+            try:
+                return await self._end_in_any_state()
+            except Lost:
+                return
+            except Error as error:
+                log.warning("cannot release %s yet: %s", self.subject, error)
+                is_final = isinstance(error, Refused) and (self.id or not self.token)
+                if is_final or self.cluster.is_closed or not self.session.remaining_at_server:
+                    return
+            await asyncio.sleep(backoff.pause())
+
+    async def _end_in_any_state(self) -> None:
+        if self.id:
+            await self.session.end_acquisitions(self.cluster, [self.id])
+            return
+
+        await self._leave()
+        if self._unanswered:
+            await asyncio.sleep(_LATE_REQUEST)
+            await self._leave()
+
+    async def _send(self, path: str, request: Message, give_up: float, wait: float = 0.0) -> Message:
+        """Send the request. Return an empty message if the cluster is unavailable before `give_up`."""
+        # Keeps a request from starting after the end.
+        self.check()
+        self._left_nothing = False
+        self._news = Latch()
+        if self.id:
+            request = {**request, "acquisition_id": self.id}
+
+        try:
+            response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
+        except (Unavailable, OutcomeUnknown):
+            if _clock.now() >= give_up:
+                raise
+            return {}
+        except Lost as error:
+            self.session.loss.set(str(error))
+            raise
+
+        self._unanswered.pop()
+        return response
+
+    async def _wait_for_report(self, give_up: float) -> None:
+        interval = _REPEAT_AFTER * random.uniform(0.5, 1)
+        await wait_any(self._news, timeout=min(interval, give_up - _clock.now()))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` until the acquisition ends."""
+        self._tasks.append(self.cluster.spawn(work))
+
+    def _revoke(self, reason: str) -> None:
+        if not self.loss.reason:
+            self.loss.set(reason)
+            log.warning("%s with token %d is lost: %s", self.subject, self.token, reason)
+            self._spawn(self._end_if_forgotten(self.session.deadline.end_at))
+
+    async def _end_if_forgotten(self, deadline: float) -> None:
+        """Free the rest of a lost grant that has no block, as its holder may never release it."""
+        await _clock.sleep_until(deadline)
+        if not self.is_running and self.session.remaining:
+            self.end()
+
+    def _announce(self, request: Message | None, field: str) -> None:
+        seen = None if request is None else (request, str(request.get(field, "")))
+        if seen is not None and seen != self._request_seen and not self.loss.reason:
+            log.info("the holder of %s is asked to give it up", self.subject)
+            for callback in self._listeners:
+                on_loop(callback, seen[1])
+        self._request_seen = seen
+
+
+_Kind = TypeVar("_Kind", bound=Acquisition)
+
+
+async def acquire(
+    scopes: Scopes,
+    create: Callable[[HolderSession], _Kind],
+    ttl: int,
+    wait: float | None,
+    runner: object,
+    *stops: Latch,
+) -> _Kind:
+    """Return an acquisition with a valid grant. After any failure, nothing stays held or queued."""
+    if wait is not None and math.isnan(wait):
+        raise ValueError("wait must be a number of seconds or None, got nan")
+    give_up = math.inf if wait is None else _clock.now() + wait
+    scope = scopes.open()
+    await scopes.settle()
+
+    backoff = Backoff()
+    while True:
+        acquisition = create(await scope.session(ttl, *stops))
+        try:
+            with contextlib.suppress(Interrupted):
+                grants = await unless(acquisition.request(give_up), acquisition.loss)
+                if not acquisition.loss.reason:
+                    acquisition.accept(grants)
+
+            if acquisition.remaining:
+                log.debug("acquired %s with token %d", acquisition.subject, acquisition.token)
+                acquisition.runner = runner
+                return acquisition
+            acquisition.session.check()
+            if acquisition.loss.reason == HELD_TOO_LONG:
+                raise Lost(HELD_TOO_LONG)
+        except Busy:
+            # Before the caller continues, as it may request the lock again.
+            await acquisition.finish()
+            raise
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            if not (isinstance(error, Refused) and error.reason == ENDED):
+                acquisition.end()
+                raise
+
+        # It ended before any code ran under it, so a new acquisition takes its place.
+        await acquisition.finish()
+        await asyncio.sleep(backoff.pause())

@@ -1,0 +1,258 @@
+"""Locks and elections for programs without asyncio."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from typing import Any, Callable, Generic, TypeVar
+
+from . import _threads, aio
+from ._acquisition import Acquisition
+from ._blocking_kv import Feed, Kv
+from ._callbacks import threaded
+from ._election import Retry
+from ._held import Block, Holding, enclosing, innermost, take_block
+from ._latch import schedule
+from ._loop import call, can_run, run
+from .errors import Error
+
+
+class _LostEvent(threading.Event):
+    """An event that also reads the clock, as a paused process may resume before the renewal thread."""
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        super().__init__()
+        self._acquisition = acquisition
+        deliver = _threads.courier()
+        # Set by the loop's thread, as a signal handler could interrupt `wait` while it holds the mutex.
+        acquisition.loss.on_set(lambda _: schedule(acquisition.cluster.loop, lambda: deliver(self.set)))
+
+    def is_set(self) -> bool:
+        return super().is_set() or not self._acquisition.remaining
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self.is_set() or super().wait(timeout) or self.is_set()
+
+
+class Held:
+    """A lock or a term that this process holds. It is valid for as long as `check` succeeds."""
+
+    def __init__(self, held: aio.Held) -> None:
+        self._acquisition = held._acquisition
+        #: The fencing token. Later grants of the same name have greater tokens.
+        self.token = held.token
+        #: Proves the grant in the header `tenure-guard` of a write.
+        self.guard = held.guard
+        #: Keys and values, whose writes fail with `Stale` once the grant has ended.
+        self.kv = Kv(held.kv)
+        #: Set once the grant has ended.
+        self.lost: threading.Event = _LostEvent(self._acquisition)
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the grant may still be relied on: the time limit for a step with effects."""
+        return self._acquisition.remaining
+
+    def check(self) -> None:
+        """Raise `Lost` if the grant has ended. Sends no request, so call it before each such step."""
+        self._acquisition.check()
+
+    def on_lost(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` with the reason once the grant has ended, in another thread."""
+        self._acquisition.loss.on_set(threaded(callback))
+
+    def _listen(self, callback: Callable[[str], object]) -> None:
+        listener = threaded(callback)
+        call(lambda: self._acquisition.listen(listener))
+
+
+class Locked(Held):
+    """A lock that is held."""
+
+    def __init__(self, locked: aio.Locked) -> None:
+        super().__init__(locked)
+        #: The token of each lock, by name.
+        self.tokens = locked.tokens
+
+    def on_release_requested(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` with a reason, in another thread, when another client asks for the lock."""
+        self._listen(callback)
+
+    def release(self) -> None:
+        """Release this grant, and never a later one. Call it when the work has stopped, also after a loss."""
+        run(self._acquisition.release("it was released", threading.current_thread()))
+
+
+class Term(Held):
+    """A term that this process leads."""
+
+    def __init__(self, term: aio.Term) -> None:
+        super().__init__(term)
+        self._term = term
+        #: Number of the term.
+        self.epoch = term.epoch
+
+    def on_handover(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` with the successor's ID, in another thread, when a switchover asks for it."""
+        self._listen(callback)
+
+    def proclaim(self, value: str) -> None:
+        """Publish a new value for this leader. Raise `Stale` if the term has ended."""
+        run(self._term.proclaim(value))
+
+    def resign(self) -> None:
+        """End the term. Call it when the work has stopped, also after a loss."""
+        run(self._acquisition.release("it resigned", threading.current_thread()))
+
+
+def current() -> Held:
+    """Return the grant of the innermost `with` block or `locked` function around the caller."""
+    return innermost(Held)
+
+
+_Grant = TypeVar("_Grant", bound=Held)
+
+
+class _Holding(Generic[_Grant]):
+    """Holds a grant during a `with` block. Each thread that enters gets a grant of its own."""
+
+    def __init__(self, source: Holding[Any], wrap: Callable[[Any], _Grant]) -> None:
+        self._source = source
+        self._wrap = wrap
+        self._entered: list[Block] = []
+
+    def _acquire(self, for_block: bool) -> _Grant:
+        thread = threading.current_thread()
+        acquiring = self._source._acquire(enclosing(thread), thread if for_block else None)
+        granted = run(acquiring, lambda unused: unused._acquisition.end())
+        try:
+            held = self._wrap(granted)
+            # This thread may have been paused since the loop checked the grant.
+            held.check()
+            if for_block:
+                self._entered.append(Block(granted._acquisition, held))
+            return held
+        except BaseException:
+            call(granted._acquisition.end)
+            raise
+
+    def __enter__(self) -> _Grant:
+        return self._acquire(for_block=True)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        block = take_block(self._entered, threading.current_thread())
+        acquisition = block.acquisition
+        try:
+            block.leave(error)
+        finally:
+            # A suspended generator ends its block in the garbage collector, in any thread and at any time.
+            if can_run():
+                run(acquisition.release("it was released", acquisition.runner))
+            elif not acquisition.session.is_inherited:
+                schedule(acquisition.cluster.loop, acquisition.end)
+
+
+class Lock(_Holding[Locked]):
+    """A lock, or several that are acquired together. Use it with `with`, or `acquire` it."""
+
+    def __init__(self, lock: aio.Lock) -> None:
+        super().__init__(lock, Locked)
+        self._lock = lock
+
+    def acquire(self) -> Locked:
+        """Wait for the lock. Raise `Busy` if it is not granted in time."""
+        return self._acquire(for_block=False)
+
+    def inspect(self) -> aio.LockInfo:
+        """Return the holders and waiters."""
+        return run(self._lock.inspect())
+
+    def check_token(self, token: int) -> bool:
+        """Return whether `token` belongs to a current holder. The result is linearizable."""
+        return run(self._lock.check_token(token))
+
+    def token_floor(self) -> int:
+        """Return the token below which all tokens of this lock are invalid for good."""
+        return run(self._lock.token_floor())
+
+
+class Candidacy(_Holding[Term]):
+    """A candidate that stands while its `with` waits or runs."""
+
+    def stand(self) -> Term:
+        """Wait until elected. The caller must resign."""
+        return self._acquire(for_block=False)
+
+
+class Election:
+    """A named election."""
+
+    def __init__(self, election: aio.Election) -> None:
+        self._election = election
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether a term that was won through this object is valid. Sends no request."""
+        return self._election.is_leader
+
+    def leader(self) -> aio.Leader | None:
+        """Return who leads, or `None`."""
+        return run(self._election.leader())
+
+    def candidates(self) -> list[aio.Candidate]:
+        """Return the waiting candidates, in the order in which they would be elected."""
+        return run(self._election.candidates())
+
+    def lead(self, value: str = "", *, wait: float | None = None, **candidate: Any) -> Candidacy:
+        """Stand for election. `with` waits until elected, and resigns at the end of its body.
+
+        After `wait` seconds, the candidate withdraws and raises `Busy`. The other arguments are those
+        of `tenure.aio.Election.lead`.
+        """
+        return Candidacy(self._election.lead(value, wait=wait, **candidate), Term)
+
+    def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
+        """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
+
+        The other arguments are those of `lead`. After a lost term or an outage, the candidate stands
+        again. Any other error of the function ends this.
+        """
+        candidacy = self.lead(value, **candidate)
+        retry = call(lambda: Retry(self._election))
+        while not retry.is_over:
+            try:
+                with candidacy as term:
+                    call_to_completion(lead, term)
+            except Error as error:
+                run(retry.after(error))
+
+    def stop(self) -> None:
+        """End all candidacies of this object for good: `run` returns, and `lead` raises `Lost`.
+
+        A term is marked as lost, and resigned when its block has ended. Safe in a signal handler.
+        """
+        self._election.stop()
+
+    def observe(self) -> Feed[aio.Event]:
+        """Yield each term and each vacancy once and in order, from the current one on.
+
+        After a restore of the cluster, continue from its current term, whose epoch may be smaller.
+        """
+        return Feed(self._election.observe)
+
+
+def call_to_completion(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call `function`. Raise `TypeError` if its body would run only later, without the grant."""
+    result = function(*args, **kwargs)
+    if inspect.iscoroutine(result):
+        result.close()
+    elif not inspect.isasyncgen(result):
+        is_lazy = inspect.isgenerator(result) or hasattr(result, "__enter__") or hasattr(result, "__aenter__")
+        inner = inspect.unwrap(function)
+        if not (is_lazy and (inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner))):
+            return result
+
+    raise TypeError(
+        f"{function!r} returned a {type(result).__name__}, which would run after the grant has ended;"
+        " use tenure.aio, or a `with` block inside the function"
+    )

@@ -1,0 +1,133 @@
+"""Watches and observers as asynchronous iterators that start when they are created."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import weakref
+from collections import deque
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from typing import Any, Callable, Generic, TypeVar
+
+from ._cluster import Cluster
+from ._latch import Latch, schedule
+from ._scope import Scopes
+from .errors import Closed, Error
+
+_Item = TypeVar("_Item")
+#: Number of unread items at which a feed stops reading from the server.
+_UNREAD_MAX = 64
+
+
+class Sink(Generic[_Item]):
+    """The buffer between a feed and the task that fills it."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        #: Set by the task once it can miss nothing any more.
+        self.started = Latch()
+        self.items: deque[_Item] = deque()
+        self.failure: BaseException | None = None
+        self.readable = asyncio.Event()
+        self.writable = asyncio.Event()
+
+    async def put(self, item: _Item) -> None:
+        """Add an item, and wait until there is room for another."""
+        self.items.append(item)
+        self.readable.set()
+        while len(self.items) >= _UNREAD_MAX:
+            self.writable.clear()
+            await self.writable.wait()
+
+    def finish(self, task: asyncio.Task[None]) -> None:
+        """Record how the task ended."""
+        self.failure = Closed() if task.cancelled() else task.exception()
+        self.started.set("ended")
+        self.readable.set()
+
+
+class Feed(AsyncGenerator[_Item, None]):
+    """A watch or an observer. It ends when it is closed or dropped.
+
+    Cancelling a wait for the next item loses nothing. Errors are raised by the iteration.
+    """
+
+    def __init__(
+        self, scopes: Scopes, produce: Callable[[Cluster, Sink[_Item]], Coroutine[Any, Any, None]]
+    ) -> None:
+        self._scopes = scopes
+        self._produce = produce
+        self._sink: Sink[_Item] | None = None
+        self._cancel: Callable[[], object] = lambda: None
+        self._is_closed = False
+        if asyncio._get_running_loop() is not None:
+            self._start()
+
+    def _start(self) -> Sink[_Item]:
+        if self._sink is not None:
+            if self._sink.loop is not asyncio.get_running_loop():
+                raise Error("this watch belongs to another process or event loop; create a new one")
+            return self._sink
+
+        cluster = self._scopes.open().cluster
+        sink = self._sink = Sink()
+        task = cluster.spawn(self._produce(cluster, sink))
+        task.add_done_callback(sink.finish)
+        self._cancel = cancel_when_dropped(self, task)
+
+        starting = self._scopes.starting
+        starting.add(sink.started)
+        timer = sink.loop.call_later(cluster.options.timeout, sink.started.set, "timed out")
+        sink.started.on_set(lambda _: starting.discard(sink.started))
+        sink.started.on_set(lambda _: timer.cancel())
+        return sink
+
+    def __await__(self) -> Generator[Any, None, Feed[_Item]]:
+        """Wait until the feed has started or failed, for at most the client's timeout."""
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Feed[_Item]:
+        await self._start().started.wait()
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.aclose()
+
+    async def asend(self, value: None) -> _Item:
+        """Return the next item."""
+        while not self._is_closed:
+            sink = self._start()
+            if sink.items:
+                sink.writable.set()
+                return sink.items.popleft()
+            if sink.failure is not None:
+                raise sink.failure
+            sink.readable.clear()
+            await sink.readable.wait()
+        raise StopAsyncIteration
+
+    async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> _Item:
+        """End the feed and raise the exception. `aclose` uses this."""
+        self._is_closed = True
+        self._cancel()
+        raise val or typ
+
+    def _put_back(self, item: _Item) -> None:
+        sink = self._start()
+        sink.items.appendleft(item)
+        sink.readable.set()
+
+
+def cancel_when_dropped(handle: object, task: asyncio.Task[None]) -> Callable[[], object]:
+    """Cancel `task` when `handle` is garbage or the result is called, except in a forked process."""
+    process = os.getpid()
+
+    def cancel() -> None:
+        if os.getpid() == process and (alive := reference()) is not None:
+            schedule(alive.get_loop(), alive.cancel)
+
+    # The traceback of a failed task may refer to the handle.
+    reference = weakref.ref(task)
+    finalizer = weakref.finalize(handle, cancel)
+    finalizer.atexit = False
+    return cancel

@@ -1,0 +1,211 @@
+"""The session of locks and terms: assigns acquisition ids and applies the server's reports.
+
+docs/internals/holder-protocol.md specifies what this module and `_acquisition` implement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Callable
+
+from . import _clock
+from ._callbacks import log
+from ._cluster import Cluster
+from ._deadline import Deadline
+from ._latch import wait_any
+from ._responses import Fault, Message
+from ._session import CLOSED, Session
+from .errors import Error, Lost
+
+if TYPE_CHECKING:
+    from ._acquisition import Acquisition
+
+_SEQUENCE_BITS = 40
+_LABELS_MAX = 32
+_LABEL_BYTES_MAX = 256
+_ENDS_PER_CALL = 1_000
+#: The stream of reports has a heartbeat every 5 s.
+_SILENCE_MAX = 8.0
+#: Seconds that closing waits for running `with` blocks.
+CLOSE_GRACE = 5.0
+
+
+class HolderSession(Session):
+    """A session with its acquisitions."""
+
+    def __init__(self, cluster: Cluster, opened: Message, sent: float, on_change: Callable[[], None]) -> None:
+        deadline = Deadline.confirmed(float(opened["session"]["ttl"]), sent, _clock.now())
+        super().__init__(cluster, int(opened["session"]["id"]), deadline)
+        self._on_change = on_change
+        #: The last attempt to renew failed.
+        self.is_suspended = False
+        #: All acquisitions whose end the server has not confirmed.
+        self.acquisitions: set[Acquisition] = set()
+        #: The live candidacies, by election and candidate ID.
+        self.candidacies: dict[tuple[str, str], Acquisition] = {}
+        #: Number of calls that wait at the server for a lock.
+        self.waiting_calls = 0
+
+        #: The newest report: its revision, and its entries by acquisition id.
+        self.report_revision = 0
+        self.report: dict[int, Message] = {}
+        self.greatest_token = 0
+
+        self._is_tracked = False
+        self._slots = 0
+        self._finished: list[int] = []
+        self._sweeping: asyncio.Task[None] | None = None
+        self._negotiate(opened)
+
+    @staticmethod
+    async def open(cluster: Cluster, ttl: int, on_change: Callable[[], None]) -> HolderSession:
+        """Open a session. `on_change` is called after each attempt to renew it, and at its end."""
+        request = {"ttl": ttl, "labels": with_identity({}), "client_key": secrets.token_hex(16)}
+        sent: list[float] = []
+        opened = await cluster.call("/v1/sessions/open", request, sent=sent)
+        # A repeated request renews the session, so the last attempt counts.
+        return HolderSession(cluster, opened, sent[-1], on_change)
+
+    def add(self, acquisition: Acquisition) -> int:
+        """Return the id for a new acquisition, or 0 if the cluster does not track acquisitions."""
+        self.acquisitions.add(acquisition)
+        if not self._is_tracked:
+            return 0
+        if self._finished:
+            return self._finished.pop() + 1
+        self._slots += 1
+        return (self._slots - 1) << _SEQUENCE_BITS | 1
+
+    def remove(self, acquisition: Acquisition) -> None:
+        """Forget an acquisition. If a report still lists it, it is ended again."""
+        self.acquisitions.remove(acquisition)
+        if acquisition.id:
+            self._finished.append(acquisition.id)
+        if self.loss.reason and not self.acquisitions:
+            self._on_change()
+
+    async def end_acquisitions(self, cluster: Cluster, ids: list[int]) -> None:
+        """End tracked acquisitions, whatever their state."""
+        await cluster.call("/v1/sessions/end-acquisitions", {"session": self.id, "acquisition_ids": ids})
+
+    async def close(self, caller: object = None, grace: float = CLOSE_GRACE) -> None:
+        """Mark all grants as lost, wait up to `grace` seconds for their blocks, and end the session.
+
+        A block that still runs then, such as one of the thread or task `caller`, keeps its grant
+        until it ends or the session expires.
+        """
+        self.loss.set(CLOSED)
+        give_up = _clock.now() + grace
+        for acquisition in list(self.acquisitions):
+            if acquisition.is_running and acquisition.runner is not caller:
+                await wait_any(acquisition.stopped, timeout=give_up - _clock.now())
+
+        if any(acquisition.is_running for acquisition in self.acquisitions):
+            log.warning("session %x is left to expire: code still runs under its grants", self.id)
+            # Blocks may end meanwhile.
+            while idle := [one for one in self.acquisitions if not one.is_running]:
+                for acquisition in idle:
+                    acquisition.end()
+                await idle[0].ended.wait()
+            return
+
+        for acquisition in list(self.acquisitions):
+            acquisition.discard()
+        await self.cluster.call("/v1/sessions/close", {"session": self.id})
+
+    def _on_lost(self) -> None:
+        super()._on_lost()
+        self._on_change()
+
+    def _on_renewal(self, error: Exception | None) -> None:
+        super()._on_renewal(error)
+        self.is_suspended = error is not None
+        self._on_change()
+
+    def _negotiate(self, response: Message) -> None:
+        if response.get("tracks_acquisitions") and not self._is_tracked:
+            self._is_tracked = True
+            self._tasks.append(self.cluster.spawn(self._follow()))
+
+    async def _beat(self) -> float:
+        known = max(self.report_revision, self.greatest_token)
+        request = {"sessions": [self.id], "report": True}
+        response = await self.cluster.once("/v1/sessions/beat", request, self.deadline.attempt)
+        if not response.get("beats"):
+            raise Fault("the response contains no renewal", True)
+
+        beat = response["beats"][0]
+        ttl = float(beat.get("ttl", 0))
+        if ttl <= 0:
+            raise Lost(describe_end("the server ended it", beat.get("ended", {})))
+
+        if self._is_tracked:
+            if "report" not in beat:
+                raise Fault("the renewal contains no report", True)
+            if int(beat["report"].get("revision", 0)) < known:
+                raise Lost("the cluster has lost history, for example in a restore")
+            self._apply(beat["report"])
+            if self._sweeping is None or self._sweeping.done():
+                self._sweeping = self.cluster.spawn(self._sweep())
+
+        self._negotiate(response)
+        return ttl
+
+    def _apply(self, report: Message) -> None:
+        revision = int(report.get("revision", 0))
+        if revision < self.report_revision:
+            return
+
+        self.report_revision = revision
+        self.report = {int(entry["id"]): entry for entry in report.get("acquisitions", [])}
+        for acquisition in list(self.acquisitions):
+            acquisition.apply_report()
+
+    async def _sweep(self) -> None:
+        """End what the report lists although it is finished here. The next renewal retries."""
+        live = {acquisition.id for acquisition in self.acquisitions if not acquisition.stopped.reason}
+        if finished := sorted(self.report.keys() - live):
+            with contextlib.suppress(Error):
+                await self.end_acquisitions(self.cluster, finished[:_ENDS_PER_CALL])
+
+    async def _follow(self) -> None:
+        request = {"session": self.id}
+        while True:
+            try:
+                async with self.cluster.stream("/v1/sessions/follow", request, _SILENCE_MAX) as messages:
+                    async for message in messages:
+                        if "report" in message:
+                            self._apply(message["report"])
+                        if "ended" in message:
+                            self.loss.set(describe_end("the server ended it", message["ended"]))
+                            return
+            except Error as error:
+                # Renewals carry the same news, only later.
+                log.info("cannot follow session %x: %s", self.id, error)
+                await asyncio.sleep(self.deadline.attempt)
+
+
+def describe_end(what: str, end: Message) -> str:
+    """Return `what` with the cause and the operator's reason, as far as `end` has them."""
+    cause = str(end.get("how") or end.get("cause") or "").lower().replace("_", " ")
+    details = f"{cause} {end.get('reason', '')}".strip()
+    return f"{what}: {details}" if details else what
+
+
+def with_identity(labels: Mapping[str, str]) -> dict[str, str]:
+    """Add the labels by which operators find this process, as far as there is room."""
+    # Without the arguments, which may contain secrets.
+    command = os.path.basename(sys.argv[0]) if sys.argv else ""
+    identity = {"host": socket.gethostname(), "pid": str(os.getpid()), "command": command}
+
+    merged = dict(labels)
+    for name, value in identity.items():
+        if value and len(merged) < _LABELS_MAX:
+            merged.setdefault(name, value.encode(errors="replace")[:_LABEL_BYTES_MAX].decode(errors="ignore"))
+    return merged

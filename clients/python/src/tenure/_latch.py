@@ -1,0 +1,109 @@
+"""A one-time event with a reason, and waits that such events interrupt."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Coroutine
+from typing import Any, Callable, TypeVar
+
+_Result = TypeVar("_Result")
+
+
+class Latch:
+    """An event that is set once, with a reason.
+
+    It uses atomic operations instead of a mutex, so threads, signal handlers and forked processes
+    can all use it. Its callbacks run in the thread that sets it, and must not block.
+    """
+
+    def __init__(self) -> None:
+        self._reasons: list[str] = []
+        self._callbacks: dict[object, Callable[[str], object]] = {}
+
+    @property
+    def reason(self) -> str:
+        """The reason, or an empty string while the latch is not set."""
+        return self._reasons[0] if self._reasons else ""
+
+    def set(self, reason: str) -> None:
+        """Set the latch and call its callbacks. Only the first reason counts."""
+        if not self._reasons:
+            self._reasons.append(reason or "no reason was given")
+        for key in self._callbacks.copy():
+            self._fire(key)
+
+    def on_set(self, callback: Callable[[str], object]) -> Callable[[], object]:
+        """Call `callback` with the reason once it is set. Return a function that unsubscribes."""
+        key = object()
+        self._callbacks[key] = callback
+        if self._reasons:
+            self._fire(key)
+        return lambda: self._callbacks.pop(key, None)
+
+    def _fire(self, key: object) -> None:
+        callback = self._callbacks.pop(key, None)
+        if callback is not None:
+            callback(self.reason)
+
+    async def wait(self) -> str:
+        """Wait for the reason."""
+        await wait_any(self)
+        return self.reason
+
+
+class Interrupted(Exception):
+    """A latch was set, or the time limit passed, before the work had finished."""
+
+
+def schedule(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    """Call `function` on `loop`, from any thread, unless the loop is closed."""
+    with contextlib.suppress(RuntimeError):
+        if asyncio._get_running_loop() is loop:
+            loop.call_soon(function)
+        else:
+            loop.call_soon_threadsafe(function)
+
+
+async def wait_any(*latches: Latch, timeout: float = math.inf) -> bool:
+    """Wait until one of the latches is set. Return false if `timeout` seconds pass first."""
+    if any(latch.reason for latch in latches):
+        return True
+
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
+    subscriptions = [latch.on_set(lambda _: schedule(loop, woken.set)) for latch in latches]
+    timer = loop.call_later(max(timeout, 0), woken.set) if timeout < math.inf else None
+    try:
+        await woken.wait()
+    finally:
+        for unsubscribe in subscriptions:
+            unsubscribe()
+        if timer is not None:
+            timer.cancel()
+    return any(latch.reason for latch in latches)
+
+
+async def unless(work: Coroutine[Any, Any, _Result], *latches: Latch, timeout: float = math.inf) -> _Result:
+    """Return the result of `work`, or cancel it and raise `Interrupted`.
+
+    Unlike `asyncio.wait_for` before Python 3.12, this never swallows the caller's cancellation.
+    """
+    done = Latch()
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(ignore_error)
+    task.add_done_callback(lambda _: done.set("done"))
+    try:
+        await wait_any(done, *latches, timeout=timeout)
+        if not task.done():
+            raise Interrupted
+        return task.result()
+    finally:
+        task.cancel()
+
+
+def ignore_error(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of a future whose waiters may all have left."""
+    if not future.cancelled():
+        future.exception()

@@ -1,0 +1,108 @@
+"""How to reach a cluster: addresses, TLS and credentials."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Sequence
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from ._callbacks import log
+
+_PORT = 2379
+#: Seconds after which a request that may be retried goes to the next member.
+ATTEMPT_TIMEOUT = 3.0
+
+
+@dataclass(frozen=True)
+class Address:
+    """Where a member serves clients."""
+
+    #: As the user wrote it.
+    text: str
+    host: str
+    port: int
+    is_tls: bool
+    #: Path of a Unix socket, or empty.
+    socket: str = ""
+
+    @staticmethod
+    def parse(text: str, force_tls: bool = False) -> Address:
+        """Parse `HOST`, `HOST:PORT`, a URL, or `unix:PATH`. `force_tls` applies to all but the last."""
+        if text.startswith(("unix:", "unixs:")):
+            scheme, path = text.split(":", 1)
+            return Address(text, "localhost", _PORT, scheme == "unixs", path.removeprefix("//"))
+
+        invalid = ValueError(f"{text!r} is not an address; write HOST:PORT or https://HOST:PORT")
+        try:
+            url = urlsplit(text if "://" in text else f"http://{text}")
+            port = _PORT if url.port is None else url.port
+            host = (url.hostname or "").encode("idna").decode()
+        except ValueError:
+            raise invalid from None
+
+        has_extras = url.path.strip("/") or url.query or url.username or " " in host
+        if url.scheme not in ("http", "https") or not host or not port or has_extras or text.endswith(":"):
+            raise invalid
+        return Address(text, host, port, force_tls or url.scheme == "https")
+
+    @property
+    def host_header(self) -> str:
+        """The value of the `Host` header."""
+        return f"[{self.host}]" if ":" in self.host else self.host
+
+
+class Options:
+    """The arguments of a client, completed from the environment variables of the command line."""
+
+    def __init__(
+        self, endpoints: str | Sequence[str], ca: str, cert: str, key: str, user: str, timeout: float
+    ) -> None:
+        if not timeout > 0:
+            raise ValueError(f"timeout must be greater than 0 seconds, got {timeout!r}")
+        #: Seconds for a call with all its attempts.
+        self.timeout = timeout
+
+        #: `NAME:PASSWORD`.
+        self.user = user or os.environ.get("TENURE_USER", "")
+        if self.user and ":" not in self.user:
+            self.user += ":" + os.environ.get("TENURE_PASSWORD", "")
+
+        self._ca = _path(ca, "TENURE_CACERT")
+        self._cert = _path(cert, "TENURE_CERT")
+        self._key = _path(key, "TENURE_KEY")
+
+        listed = endpoints or os.environ.get("TENURE_ENDPOINTS") or "127.0.0.1"
+        texts = [text.strip() for text in (listed.split(",") if isinstance(listed, str) else listed)]
+        self.addresses = [Address.parse(text, bool(self._ca or self._cert)) for text in texts if text]
+        if not self.addresses:
+            raise ValueError(f"{listed!r} contains no address; write HOST:PORT")
+
+        self._context: ssl.SSLContext | None = None
+        self._versions: list[tuple[int, int, int]] = []
+        if any(address.is_tls for address in self.addresses):
+            self.tls()
+
+    def tls(self) -> ssl.SSLContext:
+        """Return the TLS settings for a new connection. Reload the files if they have changed."""
+        try:
+            files = [os.stat(path) for path in (self._ca, self._cert, self._key) if path]
+            versions = [(file.st_ino, file.st_ctime_ns, file.st_size) for file in files]
+            if self._context is None or versions != self._versions:
+                context = ssl.create_default_context(cafile=self._ca or None)
+                if self._cert:
+                    context.load_cert_chain(self._cert, self._key or None)
+                self._context = context
+                self._versions = versions
+        except OSError as error:
+            if self._context is None:
+                raise
+            # During a renewal, certificate and key may not match for a moment.
+            log.warning("cannot reload the TLS files, using the previous ones: %s", error)
+        return self._context
+
+
+def _path(given: str, variable: str) -> str:
+    path = given or os.environ.get(variable)
+    return os.path.abspath(path) if path else ""

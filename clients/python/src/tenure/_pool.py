@@ -1,0 +1,74 @@
+"""The connections to one member."""
+
+from __future__ import annotations
+
+import asyncio
+
+from . import _clock
+from ._http import Connection, connect
+from ._options import ATTEMPT_TIMEOUT, Address, Options
+
+#: Seconds for which an idle connection is kept. Proxies commonly cut them after 50 s.
+_IDLE_MAX = 20.0
+#: The same for all but the most recently used connection.
+_SPARE_IDLE_MAX = 1.0
+
+
+class Pool:
+    """Opens connections to one member, and keeps idle ones for a while."""
+
+    def __init__(self, address: Address, options: Options) -> None:
+        self.address = address
+        self._options = options
+        #: With the time of their last use, oldest first.
+        self._idle: list[tuple[float, Connection]] = []
+        self._busy: set[Connection] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        #: The busy connections that carry streams.
+        self.streams: set[Connection] = set()
+
+    async def take(self, timeout: float) -> Connection:
+        """Return an idle or a new connection, which must be given back."""
+        while self._idle:
+            used, connection = self._idle.pop()
+            if connection.is_reusable and _clock.now() - used < _IDLE_MAX:
+                break
+            connection.close()
+        else:
+            tls = self._options.tls() if self.address.is_tls else None
+            connection = await connect(self.address, tls, min(timeout, ATTEMPT_TIMEOUT))
+
+        self._busy.add(connection)
+        return connection
+
+    def give_back(self, connection: Connection, keep: bool) -> None:
+        """Keep a connection for later requests, or close it."""
+        self._busy.discard(connection)
+        self.streams.discard(connection)
+        if not (keep and connection.is_reusable):
+            connection.close()
+            return
+
+        self._idle.append((_clock.now(), connection))
+        if self._timer is None:
+            self._sweep()
+
+    def close_idle(self) -> None:
+        """Close the connections that are not in use."""
+        while self._idle:
+            self._idle.pop()[1].close()
+
+    def close(self) -> None:
+        """Close all connections, which fails the requests on them."""
+        self.close_idle()
+        for connection in self._busy:
+            connection.close("the client was closed")
+
+    def _sweep(self) -> None:
+        self._timer = None
+        while self._idle:
+            limit = _SPARE_IDLE_MAX if len(self._idle) > 1 else _IDLE_MAX
+            if _clock.now() - self._idle[0][0] < limit:
+                self._timer = asyncio.get_running_loop().call_later(_SPARE_IDLE_MAX, self._sweep)
+                return
+            self._idle.pop(0)[1].close()

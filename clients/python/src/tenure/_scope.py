@@ -1,0 +1,242 @@
+"""What a client owns, separately for each event loop and process, and how all of it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import weakref
+from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from typing import Any, Callable
+
+from ._callbacks import log, on_loop
+from ._cluster import Cluster
+from ._holder import CLOSE_GRACE, HolderSession
+from ._latch import Interrupted, Latch, ignore_error, schedule, unless, wait_any
+from ._options import Options
+from ._responses import Message
+from ._session import CLOSED, Session
+from .errors import Closed, Error, Lost
+
+#: Seconds that the end of the program or of an event loop waits for the cluster.
+EXIT_TIMEOUT = 2.0
+
+#: All scopes that are not closed, including those inherited by a fork.
+live: set[Scope] = set()
+
+
+class ConnectionState:
+    """The state of a client's connection, and its callbacks."""
+
+    def __init__(self) -> None:
+        self.value = ""
+        self.callbacks: list[Callable[[str], object]] = []
+
+    def set(self, value: str) -> None:
+        """Announce the state if it has changed. Only `connected` can follow `lost`."""
+        if value == self.value or (self.value, value) == ("lost", "suspended"):
+            return
+
+        self.value = value
+        log.log(logging.INFO if value == "connected" else logging.WARNING, "connection state: %s", value)
+        for callback in self.callbacks:
+            on_loop(callback, value)
+
+
+class Scope:
+    """The connections, sessions and registrations of one client on one event loop."""
+
+    def __init__(self, options: Options, state: ConnectionState) -> None:
+        self.cluster = Cluster(options, self._on_contact)
+        self.process = os.getpid()
+        self.closed = Latch()
+        #: Includes lost sessions under which code still runs.
+        self.sessions: set[HolderSession] = set()
+        #: What `close` has to end besides the sessions, each with the client that it keeps alive.
+        self.cleanups: dict[Callable[[], Coroutine[Any, Any, None]], Scopes] = {}
+        self._state = state
+        self._by_ttl: dict[int, HolderSession] = {}
+        self._opening: dict[int, asyncio.Task[HolderSession]] = {}
+        self._closing: asyncio.Task[None] | None = None
+        self._is_loop_ending = False
+        live.add(self)
+
+        # `asyncio.run` closes suspended generators after all tasks have ended. There is no other hook.
+        self._shutdown_hook = self._close_with_loop()
+        with contextlib.suppress(StopIteration):
+            self._shutdown_hook.asend(None).send(None)
+
+    async def session(self, ttl: int, *stops: Latch) -> HolderSession:
+        """Return the session for this TTL, which is opened if there is no valid one."""
+        self._check(*stops)
+        session = self._by_ttl.get(ttl)
+        if session is not None and session.is_renewed:
+            return session
+
+        opening = self._opening.get(ttl)
+        if opening is None or opening.done():
+            opening = self._opening[ttl] = self.cluster.spawn(self._open(ttl))
+            opening.add_done_callback(ignore_error)
+        with contextlib.suppress(Interrupted):
+            await unless(asyncio.wait([opening]), self.closed, *stops)
+
+        self._check(*stops)
+        return opening.result()
+
+    def close(self, caller: object = None, *, hurry: bool = False) -> Awaitable[None]:
+        """Start closing, which continues even if the result is cancelled or never awaited."""
+        if self._closing is None or self._closing.cancelled():
+            self.closed.set("the client was closed")
+            self._closing = self.cluster.loop.create_task(self._close(caller, hurry))
+        return asyncio.shield(self._closing)
+
+    def close_soon(self) -> None:
+        """Start closing from any thread."""
+        if self.process == os.getpid():
+            schedule(self.cluster.loop, self.close)
+
+    def _check(self, *stops: Latch) -> None:
+        if self.closed.reason:
+            raise Closed
+        for stop in stops:
+            if stop.reason:
+                raise Lost(stop.reason)
+
+    async def _open(self, ttl: int) -> HolderSession:
+        session = await HolderSession.open(self.cluster, ttl, self._on_session_change)
+        self._by_ttl[ttl] = session
+        self.sessions.add(session)
+        return session
+
+    async def _close(self, caller: object, hurry: bool) -> None:
+        timeout = min(self.cluster.options.timeout, EXIT_TIMEOUT) if hurry else self.cluster.options.timeout
+        grace = min(CLOSE_GRACE, timeout / 2)
+        steps = [session.close(caller, grace) for session in self.sessions]
+        steps += [cleanup() for cleanup in list(self.cleanups)]
+        await asyncio.gather(*(best_effort(unless(step, timeout=timeout)) for step in steps))
+
+        await self.cluster.close()
+        self.cleanups.clear()
+        live.discard(self)
+        if not self._is_loop_ending:
+            await self._shutdown_hook.aclose()
+
+    async def _close_with_loop(self) -> AsyncGenerator[None, None]:
+        try:
+            yield
+        finally:
+            if self in live:
+                self._is_loop_ending = True
+                # Code may still rely on grants, leases and registrations, so those are left to expire.
+                self.sessions = {session for session in self.sessions if not session.acquisitions}
+                self.cleanups.clear()
+                await self.close(hurry=True)
+
+    def _on_contact(self, responded: bool) -> None:
+        if not self._by_ttl and not self.closed.reason:
+            self._state.set("connected" if responded else "suspended")
+
+    def _on_session_change(self) -> None:
+        if self.closed.reason:
+            return
+
+        for ttl, session in list(self._by_ttl.items()):
+            if session.loss.reason:
+                del self._by_ttl[ttl]
+                if session.loss.reason != CLOSED:
+                    self._state.set("lost")
+        self.sessions = {one for one in self.sessions if one.acquisitions or not one.loss.reason}
+
+        if self._by_ttl:
+            is_suspended = any(session.is_suspended for session in self._by_ttl.values())
+            self._state.set("suspended" if is_suspended else "connected")
+
+
+class Scopes:
+    """The scopes of one client.
+
+    Every handle and everything that is held refers to this object, but an idle scope does not. So it
+    is garbage exactly when the client was dropped and holds nothing, which closes its scopes.
+    """
+
+    def __init__(self, options: Options, ttl: int) -> None:
+        self.options = options
+        self.ttl = ttl
+        self.state = ConnectionState()
+        #: Watches and observers whose starting point is not fixed yet.
+        self.starting: set[Latch] = set()
+        self._by_loop: dict[asyncio.AbstractEventLoop, Scope] = {}
+        weakref.finalize(self, _close_all, self._by_loop).atexit = False
+
+    def current(self) -> Scope:
+        """Return the scope of the running event loop, which may be closed."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._by_loop:
+            self._forget(lambda scope: scope.cluster.loop.is_closed())
+            self._by_loop[loop] = Scope(self.options, self.state)
+        return self._by_loop[loop]
+
+    def open(self) -> Scope:
+        """Return the scope of the running event loop. Raise `Closed` if it is closed."""
+        scope = self.current()
+        if scope.closed.reason:
+            raise Closed
+        return scope
+
+    def reopen(self) -> None:
+        """Make a closed client usable again."""
+        self._forget(lambda scope: bool(scope.closed.reason))
+
+    async def close(self, caller: object) -> None:
+        """Close all scopes, and wait for that of the running event loop."""
+        closing = self.current().close(caller)
+        self.close_soon()
+        await closing
+
+    def close_soon(self) -> None:
+        """Start closing all scopes, from any thread."""
+        _close_all(self._by_loop)
+
+    async def settle(self) -> None:
+        """Wait until the watches created so far have started, so that they see what happens next."""
+        for started in self.starting.copy():
+            await wait_any(started, timeout=self.options.timeout)
+
+    async def call(self, path: str, request: Message, *, repeat: bool = True) -> Message:
+        """Send a request of the application."""
+        await self.settle()
+        return await self.current().cluster.call(path, request, repeat=repeat)
+
+    async def lease(self, ttl: int) -> Session:
+        """Grant a lease that ends with the client."""
+        scope = self.open()
+        lease = await Session.grant(scope.cluster, ttl)
+        if scope.closed.reason:
+            await best_effort(lease.close())
+            raise Closed
+
+        scope.cleanups[lease.close] = self
+        lease.loss.on_set(lambda _: scope.cleanups.pop(lease.close, None))
+        return lease
+
+    def _forget(self, is_obsolete: Callable[[Scope], bool]) -> None:
+        for loop, scope in self._by_loop.copy().items():
+            if is_obsolete(scope):
+                self._by_loop.pop(loop, None)
+                if loop.is_closed():
+                    live.discard(scope)
+
+
+def _close_all(scopes: dict[asyncio.AbstractEventLoop, Scope]) -> None:
+    for scope in scopes.copy().values():
+        if not scope.closed.reason:
+            scope.close_soon()
+
+
+async def best_effort(cleanup: Awaitable[object]) -> None:
+    """Await the removal of something that expires anyway, and only log a failure."""
+    try:
+        await cleanup
+    except (Error, Interrupted) as error:
+        log.warning("cleanup failed, the rest expires with its TTL: %s", str(error) or "timed out")

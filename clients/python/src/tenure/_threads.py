@@ -1,0 +1,52 @@
+"""Threads of the operating system, also when gevent has replaced `threading` with greenlets."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import threading
+import weakref
+from typing import Any, Callable
+
+Courier = Callable[[Callable[[], object]], object]
+
+#: One active watcher per gevent hub. Without it, a hub takes waiting for another thread for a deadlock.
+_watchers: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+
+
+def _is_patched() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def original(module: str, name: str) -> Any:
+    """Return an attribute of a standard module as it was before gevent's patching."""
+    if _is_patched():
+        return sys.modules["gevent.monkey"].get_original(module, name)
+    return getattr(importlib.import_module(module), name)
+
+
+def start_native(name: str, function: Callable[[], object]) -> None:
+    """Run `function` in a daemon thread that is not a greenlet."""
+    if _is_patched():
+        original("_thread", "start_new_thread")(function, ())
+    else:
+        start(name, function)
+
+
+def start(name: str, function: Callable[[], object]) -> None:
+    """Run `function` in a daemon thread of the kind that the application uses."""
+    threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def courier() -> Courier:
+    """Return a function by which other threads run code that uses the caller's `threading` objects."""
+    if not _is_patched():
+        return lambda function: function()
+
+    gevent = sys.modules["gevent"]
+    hub = gevent.get_hub()
+    if hub not in _watchers:
+        _watchers[hub] = hub.loop.async_()
+        _watchers[hub].start(lambda: None)
+    return lambda function: hub.loop.run_callback_threadsafe(gevent.spawn, function)
