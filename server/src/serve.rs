@@ -149,7 +149,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let ready = dns::serve(&config, &node, &registry, dns_doors, &stopping, &mut servers);
     tokio::select! {
         biased;
-        ready = administrator::ready(&config.auth, &node, &identity) => ready?,
+        ready = startup::ready(&config, &node, &data_dir, &identity) => ready?,
         () = node.members.removed() => {
             peer_servers.shutdown().await;
             node.stop().await;

@@ -46,6 +46,7 @@ fn settings() -> Settings {
         watch_progress_interval: Duration::from_secs(600),
         audit_interval: Duration::ZERO,
         first_ticket: 1,
+        recovery: None,
         meters: Meters::unread(),
     }
 }

@@ -45,6 +45,7 @@ fn settings(member: MemberId) -> Settings {
         watch_progress_interval: Duration::from_secs(2),
         audit_interval: Duration::ZERO,
         first_ticket: 1,
+        recovery: None,
         meters: Meters::unread(),
     }
 }

@@ -5,15 +5,17 @@
 //! source   reads keys                    target      writes keys      leases   copies leases and keeps them alive
 //! copy     one pass over both sides      follow      copies later changes until the cut-over
 //! bolt     reads a bbolt database        etcd_file   interprets etcd's data in it    users    copies users and roles
+//! revisions   raises the target's revision above the source's
 //! ```
 //!
-//! Both sides are accessed through the etcd v3 API, so it can also copy back to etcd.
+//! Keys are read and written through the etcd v3 API, so it can also copy back to etcd.
 
 mod bolt;
 mod copy;
 mod etcd_file;
 mod follow;
 mod leases;
+mod revisions;
 mod source;
 mod target;
 mod users;
@@ -35,11 +37,14 @@ use copy::{Comparison, Sides};
 pub use etcd_file::EtcdFile;
 use follow::{Followed, stopped};
 use leases::Leases;
+use revisions::Revisions;
 use source::{Broken, Source, Span};
 
 const EXAMPLES: &str = "\
 Copies users, roles, keys, values and leases as they are at one revision, then writes each change as it happens, until Ctrl-C (or SIGTERM) cuts
 over: what had happened until then is written, and both sides are compared. Revisions and versions are the target's own.
+A Tenure target first raises its revision above the source's, so that fencing tokens keep rising, and compacts its history unless
+--prefix or --keep-others leaves it data of its own.
 
 Leases keep their ids where the target has no lease of that id, get the time that is left (their full TTL if more than half is),
 and are renewed there for as long as they are at the source.
@@ -141,23 +146,30 @@ impl Migrate {
         if self.prefix.is_empty() {
             interruptible(&mut signals, users::copy(&sides.source, &sides.target)).await?;
         }
-        loop {
+
+        let replaces_all = self.prefix.is_empty() && !self.keep_others;
+        let mut revisions = interruptible(&mut signals, Revisions::new(&sides, replaces_all)).await?;
+        let revision = loop {
+            interruptible(&mut signals, revisions.raise(&sides)).await?;
             let copied = interruptible(&mut signals, self.copy(&sides, empty)).await?;
-            let Source::Live(_) = &sides.source else { return self.end(&sides, copied, &mut signals).await };
-            if self.once {
-                return self.end(&sides, copied, &mut signals).await;
+            if self.once || matches!(sides.source, Source::File(_)) {
+                break copied;
             }
             if !self.until_caught_up {
                 output::say("following; Ctrl-C or SIGTERM cuts over")?;
             }
             match sides.follow(copied, self.until_caught_up, &mut signals).await? {
-                Followed::Until(revision) => return self.end(&sides, revision, &mut signals).await,
+                Followed::Until(revision) => break revision,
                 Followed::Compacted => {
                     warn("what was to be told next was compacted at the source; copying anew");
                     empty = false;
                 }
             }
-        }
+        };
+
+        // The source may have overtaken the target meanwhile.
+        interruptible(&mut signals, revisions.raise(&sides)).await?;
+        self.end(&sides, revision, &mut signals).await
     }
 
     /// Checks that the target may be written. Returns whether it is empty.

@@ -71,6 +71,13 @@ async fn contents(client: &mut Client) -> Vec<(Vec<u8>, Vec<u8>, bool)> {
     all.map(|pair| (pair.key.to_vec(), pair.value.to_vec(), pair.lease != 0)).collect()
 }
 
+/// Checks that all copied keys are newer than the source, and that its watches cannot resume.
+async fn assert_revisions_rose(source: &mut Client, target: &mut Client) {
+    let former = source.everything().await.header.unwrap().revision;
+    assert!(target.everything().await.kvs.iter().all(|pair| pair.create_revision > former));
+    target.assert_watch_is_compacted(former + 1).await;
+}
+
 #[tokio::test]
 async fn a_running_etcd_is_copied_and_the_second_run_brings_the_difference() {
     for version in [OLD, NEW] {
@@ -81,6 +88,7 @@ async fn a_running_etcd_is_copied_and_the_second_run_brings_the_difference() {
         let said = must(&once(&[]));
         assert!(said.contains("both sides agree") && said.contains("305 keys"), "{said}");
         assert_eq!(contents(&mut new).await, contents(&mut old).await);
+        assert_revisions_rose(&mut old, &mut new).await;
         let there = left(&mut new, lease).await;
         assert!(there.granted_ttl == 600 && there.ttl > 500 && there.keys.len() == 2, "{there:?}");
         assert!(left(&mut new, 77).await.ttl > 800, "a lease without keys");
@@ -193,6 +201,8 @@ async fn the_way_back_is_the_same() {
     assert!(said.contains("both sides agree"), "{said}");
     assert_eq!(contents(&mut old).await, contents(&mut new).await);
     assert_eq!(left(&mut old, lease).await.keys.len(), 2);
+    let warning = String::from_utf8(fixture::tenure(&[&back[..], &["--once"]].concat()).stderr).unwrap();
+    assert_eq!(warning.matches("fencing tokens may go backwards").count(), 1, "{warning}");
 
     let (code, complaint) = refused(&["migrate", "--from", &etcd.endpoint(), "--to", &etcd.endpoint()]);
     assert!(code == 1 && complaint.contains("both source and target"), "{complaint}");
@@ -231,6 +241,7 @@ async fn a_snapshot_file_is_copied_and_a_damaged_one_is_refused() {
             let said = must(&words);
             assert!(said.contains("both sides agree") && said.contains("305 keys"), "{said}");
             assert_eq!(contents(&mut new).await, saved);
+            assert_revisions_rose(&mut old, &mut new).await;
             let there = left(&mut new, lease).await;
             assert!(there.ttl > 500 && there.keys.len() == 2, "{there:?}");
             assert!(must(&words).contains("written 0, removed 0"), "twice is once");

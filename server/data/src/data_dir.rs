@@ -13,11 +13,33 @@ use crate::ids::{ClusterId, MemberId};
 const IDENTITY: &str = "IDENTITY";
 /// File that exists while a restore fills the directory.
 const UNFINISHED: &str = "RESTORING";
-/// File that exists from a start with `--force-new-cluster` until a start without it.
-const FORCED: &str = "FORCED-NEW-CLUSTER";
 const FORMAT: u32 = 1;
 /// Default of `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
+
+/// An empty file whose presence tells a later start what has happened.
+#[derive(Clone, Copy, Debug)]
+pub enum Marker {
+    /// `--force-new-cluster` has taken effect and was given at every start since.
+    Forced,
+    /// A restore has left the choice of the revision to the first start.
+    Restored,
+    /// That start has begun, but has not raised the revision yet.
+    RaiseAfterRestore,
+    /// A start with `--force-new-cluster` has begun, but has not raised the revision yet.
+    RaiseAfterForce,
+}
+
+impl Marker {
+    fn file_name(self) -> &'static str {
+        match self {
+            Marker::Forced => "FORCED-NEW-CLUSTER",
+            Marker::Restored => "RESTORED",
+            Marker::RaiseAfterRestore => "RAISE-AFTER-RESTORE",
+            Marker::RaiseAfterForce => "RAISE-AFTER-FORCE",
+        }
+    }
+}
 
 /// Identity of the member that owns the directory. It is written before anything else and never
 /// changes.
@@ -182,22 +204,20 @@ impl DataDir {
         self.write(disk, identity).map_err(|source| self.failed("write the identity in", source))
     }
 
-    /// Returns whether `--force-new-cluster` has taken effect here and was given at every start
-    /// since.
-    pub fn is_forced(&self) -> bool {
-        self.path.join(FORCED).exists()
+    pub fn has(&self, marker: Marker) -> bool {
+        self.path.join(marker.file_name()).exists()
     }
 
-    /// Durably records whether this member is started with `--force-new-cluster`.
-    pub fn set_forced(&self, disk: &dyn Disk, forced: bool) -> Result<(), Error> {
-        if forced == self.is_forced() {
+    /// Durably creates or removes a marker.
+    pub fn set(&self, disk: &dyn Disk, marker: Marker, present: bool) -> Result<(), Error> {
+        if present == self.has(marker) {
             return Ok(());
         }
-        let path = self.path.join(FORCED);
-        let noted = if forced { disk.create(&path).map(drop) } else { disk.remove(&path) };
-        noted
-            .and_then(|()| disk.sync_dir(&self.path))
-            .map_err(|source| self.failed("note --force-new-cluster in", source))
+
+        let path = self.path.join(marker.file_name());
+        let changed = if present { disk.create(&path).map(drop) } else { disk.remove(&path) };
+        let synced = changed.and_then(|()| disk.sync_dir(&self.path));
+        synced.map_err(|source| Error::Io { attempt: "update", path, source })
     }
 
     fn failed(&self, attempt: &'static str, source: io::Error) -> Error {

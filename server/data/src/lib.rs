@@ -7,7 +7,7 @@
 //! ```text
 //!  ids ─► urls ─► bootstrap ─► data_dir        the cluster to found, and the identity on disk
 //!  entry ─► apply ─► load ─► stopped           committed entries become state
-//!  checksum ─► backup ─► restore               a state as one file
+//!  checksum ─► backup ─► restore ─► recovery   a state as one file
 //! ```
 
 pub mod apply;
@@ -18,6 +18,7 @@ pub mod data_dir;
 pub mod entry;
 pub mod ids;
 pub mod load;
+pub mod recovery;
 pub mod restore;
 pub mod stopped;
 pub mod urls;

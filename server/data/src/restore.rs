@@ -12,6 +12,9 @@
 //!   log      purged up to (term 1, index 1), empty, vote of term 1 for no member
 //! ```
 //!
+//! Nothing here may depend on the time. The running cluster raises its revision to the wall clock:
+//! see [`crate::recovery`].
+//!
 //! A member that was not restored and starts empty instead is behind that position, at the founding
 //! entry. The restored members do not elect it, and its log does not match theirs, so it receives
 //! the state from the leader.
@@ -28,16 +31,16 @@ use tenure_disk::store::{InstallError, Installer, OpenError, Store, StoreOptions
 use tenure_disk::wal::{self, LogId, Vote, Wal, WalOptions, Workers};
 use tenure_disk::{Disk, Files};
 use tenure_proto::internal::{Applied, LogPosition, Membership, Node, StoredLease, StoredMember, VoterSet};
-use tenure_state::stored;
+use tenure_state::{raise, stored};
 
 use crate::backup::{self, VerifiedBackup};
 use crate::bootstrap::Bootstrap;
-use crate::data_dir::{self, DataDir, Identity};
+use crate::data_dir::{self, DataDir, Identity, Marker};
 use crate::ids::ClusterId;
 
 /// Position of the restored state in the new cluster's log. It comes after the entry with which an
 /// empty cluster is founded, so that the two cannot be confused.
-const BEGINNING: LogId = LogId { term: 1, node: 0, index: 1 };
+pub(crate) const BEGINNING: LogId = LogId { term: 1, node: 0, index: 1 };
 
 /// Settings for a restore.
 pub struct Plan {
@@ -47,8 +50,8 @@ pub struct Plan {
     /// Directory of the Raft log; `None` places it within `data_dir`.
     pub wal_dir: Option<PathBuf>,
     /// Number of revisions to skip. It must be at least the number of revisions that the old
-    /// cluster may have reached after the backup.
-    pub bump: i64,
+    /// cluster may have reached after the backup. With `None`, the cluster chooses at its start.
+    pub bump: Option<i64>,
     /// Marks everything before the new revision as compacted, so that clients that know the old
     /// cluster do not wait for events that never come.
     pub mark_compacted: bool,
@@ -108,6 +111,7 @@ pub fn restore(plan: &Plan, survey: &VerifiedBackup, input: impl Read) -> Result
     let log_dir = plan.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
     begin_log(disk.clone(), &log_dir)?;
     data_dir.claim(&*disk, &identity)?;
+    data_dir.set(&*disk, Marker::Restored, plan.bump.is_none())?;
     data_dir.restored(&*disk)?;
     Ok(Restored { identity, data_dir: plan.data_dir.clone(), revision: applied.revision })
 }
@@ -116,8 +120,9 @@ pub fn restore(plan: &Plan, survey: &VerifiedBackup, input: impl Read) -> Result
 /// all members.
 fn beginning(plan: &Plan, survey: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
     let old = survey.machine.revision().0;
-    let revision = old.checked_add(plan.bump).filter(|revision| *revision < i64::MAX / 2);
-    let revision = revision.ok_or(Error::TooFar { bump: plan.bump, revision: old })?;
+    let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(survey.machine.revision()));
+    let revision = old.checked_add(bump).filter(|revision| bump == 0 || *revision < raise::REQUESTED_MAX.0);
+    let revision = revision.ok_or(Error::TooFar { bump, revision: old })?;
     let compacted = if plan.mark_compacted { revision } else { survey.machine.compacted().0 };
     let position = LogPosition { term: BEGINNING.term, node: BEGINNING.node, index: BEGINNING.index };
     let members = &identity.first_members;
@@ -181,6 +186,7 @@ fn members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
 fn carried_over(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error> {
     match key {
         [stored::MEMBER | stored::REMOVED | stored::ALARM | stored::PROPOSALS, ..] => Ok(None),
+        stored::RESTORE_COMPLETED => Ok(None),
         [stored::LEASE, ..] => {
             let lease = StoredLease::decode(value).map_err(|error| {
                 backup::Error::Unknown(format!("the lease at {key:?} does not decode: {error}"))

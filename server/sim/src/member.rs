@@ -407,6 +407,7 @@ fn settings(index: usize, charter: &Charter, first_ticket: u64) -> Settings {
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(2),
         first_ticket,
+        recovery: None,
         meters: Meters::unread(),
         // Disabled, because the simulation's invariants compare more than the audit.
         audit_interval: Duration::ZERO,

@@ -59,6 +59,7 @@ const ALWAYS: &[&str] = &[
     "/tenure.v1.Locks/Policy",
     "/tenure.v1.Registry/EndProtection",
     "/tenure.v1.Registry/SetServicePolicy",
+    "/tenure.v1.Revisions/Raise",
     "/tenure.v1.Sessions/Kill",
 ];
 /// Methods that change nothing.

@@ -24,6 +24,7 @@ mod reason;
 mod reflection;
 mod registry;
 mod reserved;
+mod revisions;
 mod sessions;
 mod status;
 mod v3election;
@@ -45,6 +46,7 @@ use tenure_grpc::tenure_v1::elections_server::ElectionsServer;
 use tenure_grpc::tenure_v1::keys_server::KeysServer;
 use tenure_grpc::tenure_v1::locks_server::LocksServer;
 use tenure_grpc::tenure_v1::registry_server::RegistryServer;
+use tenure_grpc::tenure_v1::revisions_server::RevisionsServer;
 use tenure_grpc::tenure_v1::sessions_server::SessionsServer;
 use tenure_grpc::v3electionpb::election_server::ElectionServer;
 use tenure_grpc::v3lockpb::lock_server::LockServer;
@@ -99,14 +101,7 @@ pub fn services(
 ) -> Services {
     let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learning());
     let kv = kv(headers.clone(), node, limits);
-    let lease = lease::LeaseService {
-        headers: headers.clone(),
-        leases: node.leases.clone(),
-        permits: node.permits(),
-        quota: node.quota.clone(),
-        view: node.view.clone(),
-        stopping: stopping.clone(),
-    };
+    let lease = lease(headers.clone(), node, stopping);
     let cluster = cluster::ClusterService {
         headers: headers.clone(),
         members: node.members.clone(),
@@ -122,6 +117,7 @@ pub fn services(
     let v3election = v3election::ElectionService { headers: headers.clone(), here: node.here() };
     let keys = keys::KeysService { headers: headers.clone(), reader: node.reader.clone() };
     let registry = registry::RegistryService::new(headers.clone(), node.here(), checks, stopping.clone());
+    let revisions = revisions::RevisionsService::new(headers.clone(), node);
     let auth = auth::AuthService {
         headers,
         view: node.view.clone(),
@@ -152,6 +148,7 @@ pub fn services(
         sized!(MaintenanceServer, maintenance),
         sized!(AuthServer, auth),
         sized!(KeysServer, keys),
+        sized!(RevisionsServer, revisions),
         // For generic gRPC tools.
         Named::new(HealthServer::new(health::HealthService { stopping: stopping.clone() })),
         Named::rare(reflection::CURRENT, || Named::new(reflection::current())),
@@ -168,6 +165,17 @@ fn kv(headers: Headers, node: &Node, limits: Limits) -> kv::KvService {
         quota: node.quota.clone(),
         sweeper: node.sweeper.clone(),
         txn_operations_max: limits.txn_operations_max,
+    }
+}
+
+fn lease(headers: Headers, node: &Node, stopping: &Receiver<bool>) -> lease::LeaseService {
+    lease::LeaseService {
+        headers,
+        leases: node.leases.clone(),
+        permits: node.permits(),
+        quota: node.quota.clone(),
+        view: node.view.clone(),
+        stopping: stopping.clone(),
     }
 }
 

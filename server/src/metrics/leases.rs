@@ -64,6 +64,7 @@ impl Leases {
             | Effect::ExpiryDropped { .. }
             | Effect::Changed(_)
             | Effect::Compacted { .. }
+            | Effect::RevisionRaised { .. }
             | Effect::InternalCompacted { .. }
             | Effect::AlarmRaised(_)
             | Effect::AlarmCleared(_)

@@ -67,20 +67,10 @@ impl Raiser {
         let mut level = LATEST;
         for member in &members {
             if *member != self.peers.own().0 {
-                level = level.min(self.known_by(*member).await?);
+                level = level.min(known_by(&self.peers, *member).await?);
             }
         }
         Ok((level, members))
-    }
-
-    async fn known_by(&self, member: u64) -> Result<u32, Option<u64>> {
-        let mut client = FeatureLevelClient::new(self.peers.channel(member, Lane::Forwarding).ok_or(None)?);
-        let asked = client.known_level(self.peers.address(member, KnownLevelRequest {}));
-        match tokio::time::timeout(self.peers.answer_timeout(), asked).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner().level),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Some(member)),
-            Ok(Err(_)) | Err(_) => Err(None),
-        }
     }
 
     async fn raise(&self, level: u32, members: Vec<u64>) {
@@ -96,6 +86,18 @@ impl Raiser {
             ),
             Err(error) => tracing::debug!(?error, "the feature level is not raised yet"),
         }
+    }
+}
+
+/// Returns the highest level that another member knows. The error names the member if its version
+/// is too old to answer.
+pub async fn known_by(peers: &Peers, member: u64) -> Result<u32, Option<u64>> {
+    let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding).ok_or(None)?);
+    let asked = client.known_level(peers.address(member, KnownLevelRequest {}));
+    match tokio::time::timeout(peers.answer_timeout(), asked).await {
+        Ok(Ok(answer)) => Ok(answer.into_inner().level),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Some(member)),
+        Ok(Err(_)) | Err(_) => Err(None),
     }
 }
 

@@ -37,8 +37,10 @@ mod quota;
 mod read_index;
 mod reader;
 pub mod reconciler;
+mod recovery;
 pub mod registry;
 mod sweeper;
+mod tracking;
 mod watches;
 mod writer;
 
@@ -46,7 +48,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_data::ids::MemberId;
-use tenure_data::load;
+use tenure_data::{load, recovery::Recovery};
 use tenure_disk::store::Store;
 use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
@@ -113,6 +115,8 @@ pub struct Settings {
     pub audit_interval: Duration,
     /// First ID for forwarded proposals; random at every start.
     pub first_ticket: u64,
+    /// If set, the caller must await [`Node::complete_recovery`] before it serves clients.
+    pub recovery: Option<Recovery>,
     pub meters: Arc<Meters>,
 }
 
@@ -142,6 +146,7 @@ const RECIPES: Recipes = &[
         },
     },
     registry::RECIPE,
+    tracking::RECIPE,
     Recipe {
         kind: "lock",
         affected: reconciler::names_with_losses,
@@ -167,6 +172,7 @@ pub struct Node {
     pub peers: Peers,
     pub members: Members,
     pub meters: Arc<Meters>,
+    recovery: tokio::sync::watch::Sender<Option<Recovery>>,
     tasks: JoinSet<()>,
 }
 
@@ -261,12 +267,6 @@ impl Node {
             timeout,
             ttl_min_s: shortest_ttl_s(settings.election),
         });
-        let sender = forwarding::Sender {
-            pending,
-            consensus: consensus.clone(),
-            peers: peers.clone(),
-            clock: clock.clone(),
-        };
         let mut node = Node {
             members: Members::new(following, consensus.clone(), clock.clone(), terms(&settings)),
             quota: Quota::new(view.clone(), writer.clone(), own.0, settings.quota_bytes_max),
@@ -281,19 +281,27 @@ impl Node {
             leases,
             watches,
             sweeper,
+            recovery: tokio::sync::watch::Sender::new(settings.recovery),
             tasks: JoinSet::new(),
         };
         node.tasks.spawn(sweeping);
-        node.tasks.spawn(sender.run());
-        node.work(settings);
+        node.work(settings, pending);
         Ok(node)
     }
 
     /// Starts the tasks that need only the node's own parts.
-    fn work(&mut self, settings: Settings) {
+    fn work(&mut self, settings: Settings, pending: Arc<PendingProposals>) {
+        let sender = forwarding::Sender {
+            pending,
+            consensus: self.consensus.clone(),
+            peers: self.peers.clone(),
+            clock: self.clock.clone(),
+        };
+        self.tasks.spawn(sender.run());
+
         let reconciler =
             Reconciler { here: self.here(), leadership: self.consensus.leadership(), recipes: RECIPES };
-        self.tasks.spawn(reconciler.run());
+        self.tasks.spawn(self.after_recovery(reconciler.run()));
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
         tasks.spawn(leases.clone().broadcast());
         tasks.spawn(leases::count(leases.clone(), consensus.clone(), peers.clone()));

@@ -102,6 +102,10 @@ impl Watches {
                 }
             }
             Effect::Compacted { revision, .. } => hub.watchers.compacted(revision),
+            Effect::RevisionRaised { revision } => {
+                let streams = hub.watchers.skip_to(revision).to_vec();
+                hub.wake(&streams);
+            }
             Effect::InternalCompacted { .. }
             | Effect::LeaseGranted { .. }
             | Effect::LeaseCheckpointed { .. }

@@ -4,7 +4,7 @@
 //! The flag takes effect once. Later starts with the flag ignore it, so that a flag left in a unit
 //! file does not remove members that were added since.
 
-use tenure_data::data_dir::{DataDir, Identity};
+use tenure_data::data_dir::{DataDir, Identity, Marker};
 use tenure_data::ids::MemberId;
 use tenure_data::stopped::{self, SoleMembership};
 use tenure_disk::Disk;
@@ -24,18 +24,24 @@ pub fn force(
     store: &Store,
 ) -> Result<(), Error> {
     if !config.force_new_cluster {
-        return Ok(data_dir.set_forced(disk, false)?);
+        return Ok(data_dir.set(disk, Marker::Forced, false)?);
     }
-    if data_dir.is_forced() {
+    if data_dir.has(Marker::Forced) {
         tracing::warn!(
             "--force-new-cluster has acted at an earlier start and is passed over: remove it; if the majority was lost \
              again, start this member once without it, and then with it"
         );
         return Ok(());
     }
+
+    // Recorded first, so that no crash leaves a sole member at its old revision. A member that is
+    // the only one already needs it too: its directory may be an old copy.
+    let has_data = wal.state().last.is_some() || store.applied().is_some();
+    data_dir.set(disk, Marker::RaiseAfterForce, has_data)?;
+
     match stopped::keep_only(identity.member.0, wal, store)? {
         None => {
-            tracing::warn!("--force-new-cluster had nothing to do: this member is the only one; remove it")
+            tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
         }
         Some(SoleMembership { members, entries }) => {
             let forgotten: Vec<String> = members.iter().map(|id| MemberId(*id).to_string()).collect();
@@ -47,5 +53,5 @@ pub fn force(
             );
         }
     }
-    Ok(data_dir.set_forced(disk, true)?)
+    Ok(data_dir.set(disk, Marker::Forced, true)?)
 }

@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tenure_data::data_dir::{DataDir, Identity, Origin};
+use tenure_data::recovery::{self, Recovery};
 use tenure_disk::Files;
 use tenure_disk::store::{OpenError, Store, StoreEvent, StoreOptions};
 use tenure_disk::wal::{self, Wal, WalOptions};
 
 use super::memory::CacheSizes;
-use super::{Error, new_cluster};
+use super::{Error, administrator, new_cluster};
 use crate::clock::Clock;
 use crate::config::{AutoCompaction, Config};
 use crate::ids::Dice;
@@ -57,13 +58,28 @@ pub async fn start(
     };
     let store = open_store(&data_dir.state_dir(), &wal, store_options)?;
     new_cluster::force(config, &Files, data_dir, identity, &wal, &store)?;
+    let recovery = recovery::begin(&Files, data_dir, &wal)?;
     let patience = config.raft.election_timeout;
     if wal.state().last.is_none() && wal.vote().is_none() && store.applied().is_none() {
         joining::check_unused(identity, &net, patience).await?;
     }
 
     let peers = Peers::new(identity.cluster, identity.member, net, patience);
-    Ok(Node::start(settings(config, identity, caches, meters), clock, peers, wal, store).await?)
+    Ok(Node::start(settings(config, identity, caches, recovery, meters), clock, peers, wal, store).await?)
+}
+
+/// Waits until this member may serve clients.
+pub async fn ready(
+    config: &Config,
+    node: &Node,
+    data_dir: &DataDir,
+    identity: &Identity,
+) -> Result<(), Error> {
+    let recovered = async {
+        node.complete_recovery().await;
+        Ok(recovery::finish(&Files, data_dir)?)
+    };
+    tokio::try_join!(recovered, administrator::ready(&config.auth, node, identity)).map(drop)
 }
 
 /// Opens the store. A damaged store is replaced by an empty one if the log still has all entries
@@ -81,7 +97,13 @@ fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, Ope
     Store::open(dir, options)
 }
 
-fn settings(config: &Config, identity: &Identity, caches: CacheSizes, meters: Arc<Meters>) -> Settings {
+fn settings(
+    config: &Config,
+    identity: &Identity,
+    caches: CacheSizes,
+    recovery: Option<Recovery>,
+    meters: Arc<Meters>,
+) -> Settings {
     Settings {
         member: identity.member,
         token: identity.token.clone(),
@@ -116,6 +138,7 @@ fn settings(config: &Config, identity: &Identity, caches: CacheSizes, meters: Ar
         watch_progress_interval: config.watch_progress_notify_interval,
         audit_interval: config.corrupt_check_time,
         first_ticket: Dice::from_system().number(),
+        recovery,
         meters,
     }
 }

@@ -55,6 +55,7 @@ impl Alarms {
             Operation::LeaseCheckpoint(_)
             | Operation::Alarm(_)
             | Operation::MemberPublish(_)
+            | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_)
             | Operation::AuthChange(_) => (false, false),
         };

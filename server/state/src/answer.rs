@@ -60,6 +60,7 @@ pub enum Response {
     Alarm(Vec<tenure_proto::etcdserverpb::AlarmMember>),
     MemberPublished,
     AuthChanged,
+    RevisionRaised,
     /// The cluster's feature level after the command, whether or not it was raised.
     Level(u32),
 }

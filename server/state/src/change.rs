@@ -86,6 +86,10 @@ pub enum Effect {
     InternalCompacted {
         revision: Revision,
     },
+    /// The store skipped to `revision`. The skipped revisions have no changes.
+    RevisionRaised {
+        revision: Revision,
+    },
     AlarmRaised(AlarmMember),
     AlarmCleared(AlarmMember),
     MemberPublished {

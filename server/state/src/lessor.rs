@@ -353,6 +353,7 @@ impl Lessor {
             Effect::MembersChanged { voters: false }
             | Effect::Changed(_)
             | Effect::Compacted { .. }
+            | Effect::RevisionRaised { .. }
             | Effect::InternalCompacted { .. }
             | Effect::AlarmRaised(_)
             | Effect::AlarmCleared(_)

@@ -21,6 +21,7 @@ mod load;
 mod machine;
 mod member;
 mod proposals;
+pub mod raise;
 mod record_cache;
 mod records;
 mod revision;

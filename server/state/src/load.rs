@@ -84,6 +84,7 @@ impl Load {
                 self.machine.auth.restore_role(StoredRole::decode(value).map_err(damaged)?);
             }
             stored::APPLIED => {}
+            stored::RESTORE_COMPLETED => self.machine.restore_completed = true,
             stored::LEVEL => self.machine.restore_level(level::read(value)?),
             stored::INTERNAL_FLOOR => self.machine.set_internal_floor(internal::read_floor(value)?),
             [stored::ALARM, ..] => alarms.restore(AlarmMember::decode(value).map_err(damaged)?),

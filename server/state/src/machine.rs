@@ -49,6 +49,8 @@ pub struct Machine {
     pub(crate) auth: Auth,
     level: u32,
     pub(crate) proposals: Proposals,
+    /// This cluster was restored from a backup, and has raised its revision since.
+    pub(crate) restore_completed: bool,
 }
 
 impl Machine {
@@ -65,6 +67,7 @@ impl Machine {
             auth: Auth::default(),
             level: 0,
             proposals: Proposals::default(),
+            restore_completed: false,
         }
     }
 
@@ -98,6 +101,7 @@ impl Machine {
             Operation::Txn(txn) => self.txn(txn, records, user),
             Operation::Compact(request) => Ok(self.compact(Revision(request.revision), request.physical)),
             Operation::CompactInternal(request) => Ok(self.compact_internal(Revision(request.revision))),
+            Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise)),
             Operation::LeaseGrant(grant) => Ok(self.grant(grant, at.index, command.author.as_ref())),
             Operation::LeaseRevoke(revoke) => self.revoke(LeaseId(revoke.id), records, user),
             Operation::LeaseExpire(expire) => self.expire(at, expire, records),
@@ -282,7 +286,7 @@ impl Machine {
         Ok(Applied { answer: Ok(response), revision: self.revision, effects, writes })
     }
 
-    fn compact(&mut self, revision: Revision, physical: bool) -> Applied {
+    pub(crate) fn compact(&mut self, revision: Revision, physical: bool) -> Applied {
         if revision <= self.compacted {
             return self.refused(Refusal::Compacted);
         }
@@ -413,11 +417,11 @@ impl Machine {
         Ok(self.granted(Response::Level(self.level), Vec::new(), writes))
     }
 
-    fn granted(&self, response: Response, effects: Vec<Effect>, writes: Vec<Write>) -> Applied {
+    pub(crate) fn granted(&self, response: Response, effects: Vec<Effect>, writes: Vec<Write>) -> Applied {
         Applied { answer: Ok(response), revision: self.revision, effects, writes }
     }
 
-    fn refused(&self, refusal: Refusal) -> Applied {
+    pub(crate) fn refused(&self, refusal: Refusal) -> Applied {
         Applied { answer: Err(refusal), revision: self.revision, effects: Vec::new(), writes: Vec::new() }
     }
 }

@@ -150,6 +150,7 @@ impl Conversation {
             | Operation::MemberPublish(_)
             | Operation::CompactInternal(_)
             | Operation::AuthChange(_)
+            | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_) => {
                 unreachable!("not askable")
             }
@@ -240,6 +241,7 @@ fn askable(operation: Operation, behind: i64) -> Option<Operation> {
         | Operation::MemberPublish(_)
         | Operation::CompactInternal(_)
         | Operation::AuthChange(_)
+        | Operation::RevisionRaise(_)
         | Operation::LevelRaise(_) => None,
     }
 }

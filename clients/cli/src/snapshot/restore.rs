@@ -12,6 +12,7 @@ use tenure_data::urls;
 
 use super::BackupFile;
 use crate::failure::Failure;
+use crate::running::warn;
 use crate::{output, progress};
 
 const EXAMPLES: &str = "\
@@ -48,10 +49,10 @@ pub struct Restore {
     /// The Raft log, if on a disk of its own
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Revisions to skip: more than the old cluster can have had after the backup, so that its tokens and revisions are never
-    /// mistaken for new ones
-    #[arg(long, value_name = "N", default_value_t = 1_000_000_000)]
-    bump_revision: u32,
+    /// Skip exactly N revisions, which must lead beyond every fencing token issued so far [default: the cluster continues at
+    /// the time of its first start, in microseconds since 1970]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
+    bump_revision: Option<i64>,
     /// Take all before the new revision for compacted, so that who watches from before learns it; needed with a bump
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
     mark_compacted: bool,
@@ -59,7 +60,7 @@ pub struct Restore {
 
 impl Restore {
     pub fn run(self) -> Result<(), Failure> {
-        if self.bump_revision > 0 && !self.mark_compacted {
+        if self.bump_revision != Some(0) && !self.mark_compacted {
             let text = "--bump-revision without --mark-compacted would have watchers wait for revisions that never come; \
                         give --mark-compacted=true, or --bump-revision=0";
             return Err(Failure::failed(text));
@@ -76,7 +77,7 @@ impl Restore {
             bootstrap: self.bootstrap(&token)?,
             data_dir: given(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
             wal_dir: given(&self.wal_dir),
-            bump: i64::from(self.bump_revision),
+            bump: self.bump_revision,
             mark_compacted: self.mark_compacted,
         };
         let bar = progress::Bytes::start("restoring", file.size);
@@ -135,5 +136,8 @@ fn tell(
         "member {} of the new cluster {} {count}, which begins at revision {revision}",
         identity.member, identity.cluster
     ))?;
+    if asked.bump_revision.is_none() {
+        warn("the first start raises the revision to the current time; check the members' clocks");
+    }
     output::say(&format!("start it with --name {} --data-dir {}{rest}", asked.name, data_dir.display()))
 }

@@ -84,6 +84,7 @@ impl SharedLessor {
             Effect::MembersChanged { .. } => self.lessor.lock().follow(effect, self.now()),
             Effect::Changed(_)
             | Effect::Compacted { .. }
+            | Effect::RevisionRaised { .. }
             | Effect::InternalCompacted { .. }
             | Effect::AlarmRaised(_)
             | Effect::AlarmCleared(_)

@@ -1,5 +1,5 @@
-//! Compares the members' wall clocks and logs those that are far off. No guarantee of Tenure
-//! depends on the wall clock, but log lines, IDs and certificates do.
+//! Compares the members' wall clocks and logs those that are far off. Log lines, IDs,
+//! certificates and the revision after a recovery depend on the wall clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,6 +54,17 @@ impl Members {
                 }
             }
         }
+    }
+
+    /// Returns the median wall clock of the members that answer, or the later one of two.
+    pub async fn median_unix_ms(&self) -> u64 {
+        let mut ahead_ms = vec![0];
+        for other in self.list() {
+            ahead_ms.extend(self.read_clock(other.id).await.map(|reading| reading.ahead_ms));
+        }
+
+        ahead_ms.sort_unstable();
+        self.clock.unix_ms().saturating_add_signed(ahead_ms[ahead_ms.len() / 2])
     }
 
     fn name(&self, id: u64) -> String {

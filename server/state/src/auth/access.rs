@@ -145,6 +145,7 @@ impl Access<'_> {
             | Operation::LeaseCheckpoint(_)
             | Operation::Alarm(_)
             | Operation::MemberPublish(_)
+            | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_)
             | Operation::AuthChange(_) => self.root(),
         }

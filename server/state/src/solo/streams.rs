@@ -36,6 +36,9 @@ impl Streams {
                 self.watchers.publish(change.clone());
             }
             Effect::Compacted { revision, .. } => self.watchers.compacted(*revision),
+            Effect::RevisionRaised { revision } => {
+                self.watchers.skip_to(*revision);
+            }
             Effect::InternalCompacted { .. }
             | Effect::LeaseGranted { .. }
             | Effect::LeaseCheckpointed { .. }

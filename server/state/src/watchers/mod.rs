@@ -296,6 +296,18 @@ impl Watchers {
         &self.woken
     }
 
+    /// Notes that the store skipped to `revision` without a change. Watchers that are up to date
+    /// stay so, even if a compaction follows. Returns the streams to wake.
+    pub fn skip_to(&mut self, revision: Revision) -> &[StreamId] {
+        let next = self.current.next();
+        for (_, watcher) in self.watchers.iter_mut() {
+            if watcher.state == State::Synced && watcher.pending.is_empty() && watcher.cursor <= next {
+                watcher.cursor = revision.next();
+            }
+        }
+        self.restored(revision, self.compacted)
+    }
+
     /// Examines every watcher; meant for occasional scrapes.
     pub fn stats(&self) -> WatchStats {
         let mut stats = WatchStats { streams: self.streams.len(), ..WatchStats::default() };

@@ -126,7 +126,7 @@ impl Both {
             // These tests raise no alarms and have no members.
             Operation::Alarm(_) => Ok(Response::Alarm(Vec::new())),
             Operation::MemberPublish(_) => Err(Refusal::MemberNotFound),
-            Operation::CompactInternal(_) | Operation::AuthChange(_) => {
+            Operation::CompactInternal(_) | Operation::RevisionRaise(_) | Operation::AuthChange(_) => {
                 unreachable!("not among the random commands")
             }
             Operation::LevelRaise(raise) => Ok(Response::Level(raise.level.max(self.machine.level()))),

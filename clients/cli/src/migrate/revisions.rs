@@ -1,0 +1,74 @@
+//! Keeps the target's revisions above the source's, because applications use them as fencing tokens.
+
+use std::future::IntoFuture;
+
+use tenure_client::Error;
+use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
+
+use super::copy::Sides;
+use super::source::patiently;
+use crate::failure::Failure;
+use crate::running::warn;
+
+/// Revision of a cluster in which no key was ever written.
+const UNUSED: i64 = 1;
+
+pub struct Revisions {
+    /// Whether the target's history may be compacted, which rejects watches that resume from a
+    /// revision of the source.
+    compact: bool,
+    /// The revision to which the target was raised, or 0.
+    raised_to: i64,
+    /// The source's revision in the last warning, or 0.
+    warned_at: i64,
+}
+
+impl Revisions {
+    /// `replaces_all` says that no key of the target outlasts the migration. Otherwise its history
+    /// belongs to other applications too, and is kept.
+    pub async fn new(sides: &Sides, replaces_all: bool) -> Result<Revisions, Failure> {
+        let compact = replaces_all || target_revision(sides).await? == UNUSED;
+        Ok(Revisions { compact, raised_to: 0, warned_at: 0 })
+    }
+
+    /// Raises the target above the source, unless an earlier call still suffices. A target that
+    /// refuses does not prevent the migration: it may be etcd, or the user may not be root.
+    pub async fn raise(&mut self, sides: &Sides) -> Result<(), Failure> {
+        let above = sides.source.revision().await?.max(UNUSED);
+        if above.saturating_add(1) < self.raised_to {
+            return Ok(());
+        }
+
+        let operate = sides.target.operate();
+        let request = RaiseRevisionRequest { above, compact: self.compact };
+        match patiently(|| operate.raise_revision(request)).await {
+            Ok(response) => {
+                self.raised_to = response.header.unwrap_or_default().revision;
+                let history = match self.compact {
+                    true => "compacted its history",
+                    false => "kept its history; do not resume watches from revisions of the source",
+                };
+                warn(&format!("raised the target to revision {} and {history}", self.raised_to));
+            }
+            Err(Error::Refused { text, .. }) => {
+                let revision = target_revision(sides).await?;
+                if revision < above && self.warned_at != above {
+                    self.warned_at = above;
+                    warn(&format!(
+                        "fencing tokens may go backwards: the source is at revision {above}, the target at \
+                         {revision} and cannot be raised ({text}). For Tenure, upgrade all members and migrate \
+                         as root; otherwise restore a snapshot of the target with --bump-revision={above}"
+                    ));
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+}
+
+/// Reads within the copied range, which a user limited to a prefix may do.
+async fn target_revision(sides: &Sides) -> Result<i64, Error> {
+    let kv = sides.target.kv();
+    Ok(patiently(|| kv.get(&sides.span.start).count_only().into_future()).await?.revision)
+}

@@ -1,0 +1,39 @@
+//! Remembers across crashes that a member must raise its cluster's revision before it serves.
+//!
+//! The record is a file beside the replicated state, so that an earlier version of the server can
+//! still start on a restored backup of its own.
+
+use tenure_disk::Disk;
+use tenure_disk::wal::Wal;
+
+use crate::data_dir::{DataDir, Error, Marker};
+use crate::restore::BEGINNING;
+
+/// An operation after which acknowledged revisions may be missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    Restore,
+    ForcedNewCluster,
+}
+
+/// Returns the recovery that this start must complete. Call it before consensus starts.
+pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Recovery>, Error> {
+    // If the log has grown, an earlier version has served from this directory. An upgrade must not
+    // compact that history.
+    let is_unused = wal.state().last.is_none_or(|last| last.index <= BEGINNING.index);
+    if data_dir.has(Marker::Restored) && is_unused {
+        data_dir.set(disk, Marker::RaiseAfterRestore, true)?;
+    }
+    data_dir.set(disk, Marker::Restored, false)?;
+
+    if data_dir.has(Marker::RaiseAfterForce) {
+        return Ok(Some(Recovery::ForcedNewCluster));
+    }
+    Ok(data_dir.has(Marker::RaiseAfterRestore).then_some(Recovery::Restore))
+}
+
+/// Records that no recovery is pending. Call it before the first client is served.
+pub fn finish(disk: &dyn Disk, data_dir: &DataDir) -> Result<(), Error> {
+    data_dir.set(disk, Marker::RaiseAfterRestore, false)?;
+    data_dir.set(disk, Marker::RaiseAfterForce, false)
+}

@@ -1,0 +1,103 @@
+//! Raises the revision after a restore or `--force-new-cluster`, before this member serves clients
+//! or grants anything. The new revision goes through the log, so all members agree on it whatever
+//! their clocks show.
+
+use std::time::Duration;
+
+use tenure_data::recovery::Recovery;
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{LevelRaise, RevisionRaise};
+use tenure_state::level::REVISION_RAISE;
+use tenure_state::raise::{self, Target};
+
+use super::leases::command;
+use super::{Error, Node, level};
+use crate::raft::Unavailable;
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl Node {
+    /// Completes the pending recovery, if there is one. Retries until a quorum is reachable.
+    pub async fn complete_recovery(&self) {
+        let Some(recovery) = *self.recovery.borrow() else { return };
+        while let Err(error) = self.raise_revision(recovery).await {
+            tracing::debug!(?error, "the revision is not raised yet");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        self.recovery.send_replace(None);
+    }
+
+    /// Delays a task until no recovery is pending.
+    pub(super) fn after_recovery<F: Future>(&self, task: F) -> impl Future<Output = ()> + use<F> {
+        let mut recovery = self.recovery.subscribe();
+        async move {
+            if recovery.wait_for(Option::is_none).await.is_ok() {
+                task.await;
+            }
+        }
+    }
+
+    async fn raise_revision(&self, recovery: Recovery) -> Result<(), Error> {
+        self.read_index.confirm().await?;
+        let known = self.view.machine().revision();
+        let members: Vec<u64> = self.view.machine().members().iter().map(|member| member.id).collect();
+
+        // The start with the flag ended before it removed the other members, so nothing was lost.
+        if recovery == Recovery::ForcedNewCluster && members.len() > 1 {
+            return Ok(());
+        }
+        if !self.reach_level(members).await? {
+            tracing::warn!(
+                "cannot raise the revision to the wall clock, because a member runs an earlier version; fencing \
+                 tokens may repeat if this is not the first recovery since the backup"
+            );
+            return Ok(());
+        }
+
+        let Target { revision, from_clock } = raise::target(known, self.members.median_unix_ms().await);
+        let completes_restore = recovery == Recovery::Restore;
+        let raise = RevisionRaise { revision: revision.0, compact: true, completes_restore };
+        let written = self.writer.write_own(command(Operation::RevisionRaise(raise))).await?;
+
+        tracing::info!(revision = written.revision.0, "recovery is complete; earlier history is compacted");
+        if !from_clock && written.revision == revision {
+            tracing::warn!(
+                "the wall clock is implausible or behind the stored revision, so a fixed number of revisions was \
+                 skipped; fencing tokens may repeat. Correct the clock, then POST the highest token in use as \
+                 `above` to /v1/raise-revision"
+            );
+        }
+        Ok(())
+    }
+
+    /// Raises the feature level of data from an earlier version. Returns false if a member still
+    /// runs such a version.
+    ///
+    /// Unlike in an upgrade, a majority suffices: a restored cluster must serve without its last
+    /// member. That member needs the current version, like any other that joins later.
+    async fn reach_level(&self, members: Vec<u64>) -> Result<bool, Error> {
+        if self.view.machine().level() >= REVISION_RAISE {
+            return Ok(true);
+        }
+
+        let mut supporting = 1;
+        for member in members.iter().filter(|member| **member != self.peers.own().0) {
+            match level::known_by(&self.peers, *member).await {
+                Ok(level) if level >= REVISION_RAISE => supporting += 1,
+                Ok(_) | Err(Some(_)) => return Ok(false),
+                Err(None) => {}
+            }
+        }
+        if 2 * supporting <= members.len() {
+            return Err(Unavailable::TimedOut.into());
+        }
+
+        let raise = LevelRaise { level: REVISION_RAISE, members };
+        self.writer.write_own(command(Operation::LevelRaise(raise))).await?;
+        if self.view.machine().level() < REVISION_RAISE {
+            // The membership changed meanwhile.
+            return Err(Unavailable::Busy.into());
+        }
+        Ok(true)
+    }
+}
