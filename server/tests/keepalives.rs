@@ -144,7 +144,10 @@ async fn ask(channel: Channel, service: &str, lease: i64) -> Answer {
             };
             told.await.unwrap_or_else(Answer::from)
         }
-        _ => match SessionsClient::new(channel).beat(BeatRequest { sessions: vec![lease] }).await {
+        _ => match SessionsClient::new(channel)
+            .beat(BeatRequest { sessions: vec![lease], report: false })
+            .await
+        {
             Ok(told) => Answer::Ttl(told.into_inner().beats[0].ttl),
             Err(status) => Answer::from(status),
         },

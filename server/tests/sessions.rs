@@ -48,7 +48,7 @@ impl Client {
     }
 
     async fn beat(&mut self, sessions: Vec<i64>) -> Vec<Beat> {
-        self.sessions.beat(BeatRequest { sessions }).await.unwrap().into_inner().beats
+        self.sessions.beat(BeatRequest { sessions, report: false }).await.unwrap().into_inner().beats
     }
 
     async fn get(&mut self, session: i64) -> GetSessionResponse {
@@ -135,7 +135,12 @@ async fn whoever_beats_for_a_session_that_was_killed_is_told_the_reason() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let (killed, revoked) = (client.open("").await.id, client.open("").await.id);
-    let kill = KillSessionRequest { session: killed, reason: "host is dead".into(), by: "ops".into() };
+    let kill = KillSessionRequest {
+        session: killed,
+        reason: "host is dead".into(),
+        by: "ops".into(),
+        skip_delay: false,
+    };
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
     client.lease.lease_revoke(LeaseRevokeRequest { id: revoked }).await.unwrap();
     let beats = client.beat(vec![killed, revoked]).await;
@@ -172,7 +177,12 @@ async fn a_killed_holder_is_told_why_and_the_next_in_line_needs_no_call() {
     let mut told = locks.follow(follow).await.unwrap().into_inner();
     client.kv.put(guarded(put("work"), &guard)).await.unwrap();
 
-    let kill = KillSessionRequest { session: holder, reason: "host is dead".into(), by: "ops".into() };
+    let kill = KillSessionRequest {
+        session: holder,
+        reason: "host is dead".into(),
+        by: "ops".into(),
+        skip_delay: false,
+    };
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
     let ended = loop {
         let event = tokio::time::timeout(BOUND, told.message()).await.unwrap().unwrap().unwrap();
@@ -245,13 +255,13 @@ async fn sessions_are_the_clusters_whichever_member_is_asked() {
     let beats = tokio_stream::wrappers::ReceiverStream::new(told);
     let mut answers = clients[2].sessions.keep_alive(beats).await.unwrap().into_inner();
     for _ in 0..3 {
-        tell.send(BeatRequest { sessions: vec![session.id] }).await.unwrap();
+        tell.send(BeatRequest { sessions: vec![session.id], report: false }).await.unwrap();
         let answer = tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().unwrap();
         assert_eq!((answer.beats[0].session, answer.beats[0].ttl), (session.id, 60));
     }
     let close = CloseSessionRequest { session: session.id };
     assert!(clients[1].sessions.close(close).await.unwrap().into_inner().closed);
-    tell.send(BeatRequest { sessions: vec![session.id] }).await.unwrap();
+    tell.send(BeatRequest { sessions: vec![session.id], report: false }).await.unwrap();
     let answer = tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().unwrap();
     assert_eq!((answer.beats[0].ttl, answer.beats[0].ended.as_ref().unwrap().how()), (0, How::Closed));
     drop(tell);
@@ -265,7 +275,8 @@ async fn what_is_asked_wrongly_is_refused_with_a_reason() {
     let open = OpenSessionRequest { ttl: 0, ..OpenSessionRequest::default() };
     let refused = client.sessions.open(open).await.unwrap_err();
     assert_eq!(because(&refused), (Code::InvalidArgument, "TTL_OUT_OF_RANGE".into()));
-    let refused = client.sessions.beat(BeatRequest { sessions: vec![1; 10_001] }).await.unwrap_err();
+    let refused =
+        client.sessions.beat(BeatRequest { sessions: vec![1; 10_001], report: false }).await.unwrap_err();
     assert_eq!(because(&refused), (Code::InvalidArgument, "INVALID".into()));
 }
 

@@ -12,7 +12,7 @@ use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::acquisitions::{self, Reports};
 use tenure_recipes::tracking::revocation;
-use tenure_recipes::{Error, Failure, Root, election, session};
+use tenure_recipes::{Error, Failure, Root, check, election, session};
 use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -114,6 +114,8 @@ impl Sessions for SessionService {
         caller::admit(request.metadata(), &self.headers)?;
         let author = identity::author(&request)?;
         let session = request.into_inner().session;
+        check::session(session).map_err(reason::refused)?;
+
         // A member that does not know the session yet would admit any user.
         self.here.permits().catch_up().await.map_err(status::of)?;
         self.check(&author, &[session]).await?;

@@ -7,6 +7,7 @@
 mod callers;
 mod holes;
 mod records;
+mod revocations;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
