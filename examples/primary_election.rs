@@ -31,6 +31,7 @@ async fn main() -> Result<(), Error> {
             // The node has handed over or was told to stop. It becomes a candidate again.
             Ok(()) => {}
             Err(Error::Lost(why)) => println!("{node}: not primary any more: {why}"),
+            Err(Error::Unavailable(why) | Error::Unknown(why)) => println!("{node}: retrying: {why}"),
             Err(error) => return Err(error),
         }
     }

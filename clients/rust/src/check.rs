@@ -1,6 +1,7 @@
 //! Health checks of an instance by its own process.
 
 use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,7 +70,9 @@ impl Check {
         times.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             times.tick().await;
-            let result = timeout(self.times.timeout, (self.ask)()).await;
+            let check = AssertUnwindSafe(async { (self.ask)().await }).catch_unwind();
+            let check = check.map(|result| result.unwrap_or_else(|_| Err("the check panicked").into()));
+            let result = timeout(self.times.timeout, check).await;
             let late = || Err(format!("no answer in {:?}", self.times.timeout)).into();
             if let Some(changed) = judge.hear(result.unwrap_or_else(|_| late())) {
                 report(changed);

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::backoff::Backoff;
 use crate::clock::Moment;
 use crate::error::{Error, Fault};
+use crate::lifecycle::Lifecycle;
 use crate::login::{Channel, Login};
 use crate::options::Options;
 use crate::pool::{Pool, Turn};
@@ -34,6 +35,7 @@ struct Shared {
     pool: Pool,
     login: Arc<Login>,
     options: Options,
+    lifecycle: Lifecycle,
 }
 
 /// The condition under which a call may be sent again.
@@ -64,7 +66,7 @@ impl Client {
     pub fn with_options(endpoints: &str, options: Options) -> Result<Client, Error> {
         let login = Arc::default();
         let pool = Pool::new(endpoints, &options, &login)?;
-        Ok(Client { shared: Arc::new(Shared { pool, login, options }) })
+        Ok(Client { shared: Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() }) })
     }
 
     /// Makes this client and its clones act as a user. They log in before their first call, and again
@@ -85,9 +87,8 @@ impl Client {
 
     /// Replaces the token by a new one.
     pub(crate) async fn log_in(&self) -> Result<(), Error> {
-        let (_, member) = self.shared.pool.current();
-        let done = member.channel.log_in(member.channel.token()).await;
-        done.map_err(|status| Fault::of(&status).into_error(&member.address))
+        let ask = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };
+        self.open(ask).await.map(drop)
     }
 
     /// Returns the members' addresses as they were given.
@@ -98,21 +99,16 @@ impl Client {
     /// Asks every member for its status. Members that do not answer are included, with an error.
     pub async fn status(&self) -> Vec<MemberStatus> {
         let asked = self.shared.pool.members().iter().map(|member| async {
-            let answer = tokio::time::timeout(self.options().attempt_timeout, async {
-                member.channel.prepare().await?;
-                let mut client = MaintenanceClient::new(member.channel.clone());
-                let token = member.channel.token();
-                match client.status(StatusRequest {}).await {
-                    Err(status) if self.shared.login.is_needed_after(&status) => {
-                        member.channel.log_in(token).await?;
-                        client.status(StatusRequest {}).await
-                    }
-                    answer => answer,
-                }
-            });
+            if self.lifecycle().is_closed() {
+                return MemberStatus { address: member.address.clone(), status: Err(Error::Closed) };
+            }
+
+            let ask = |channel| async move { MaintenanceClient::new(channel).status(StatusRequest {}).await };
+            let answer = self.authenticated(self.pool().channel(member), ask);
+            let answer = tokio::time::timeout(self.options().attempt_timeout, answer);
             let status = match answer.await {
-                Ok(Ok(response)) => Ok(response.into_inner()),
-                Ok(Err(status)) => Err(Fault::of(&status).into_error(&member.address)),
+                Ok(Ok(response)) => Ok(response),
+                Ok(Err(fault)) => Err(fault.into_error(&member.address)),
                 Err(_) => Err(Error::Unavailable(format!("{} did not answer", member.address))),
             };
             MemberStatus { address: member.address.clone(), status }
@@ -121,18 +117,26 @@ impl Client {
     }
 
     pub(crate) fn channels(&self) -> Vec<Channel> {
-        self.shared.pool.members().iter().map(|member| member.channel.clone()).collect()
+        self.shared.pool.members().iter().map(|member| self.pool().channel(member)).collect()
     }
 
     /// Returns a connection to a member that this client was not given. Returns `None` if the
     /// address is invalid.
     pub(crate) fn channel_to(&self, address: &str) -> Option<Channel> {
         let pool = Pool::new(address, self.options(), &self.shared.login).ok()?;
-        pool.members().first().map(|member| member.channel.clone())
+        pool.members().first().map(|member| pool.channel(member))
     }
 
     pub(crate) fn options(&self) -> &Options {
         &self.shared.options
+    }
+
+    pub(crate) fn pool(&self) -> &Pool {
+        &self.shared.pool
+    }
+
+    pub(crate) fn lifecycle(&self) -> &Lifecycle {
+        &self.shared.lifecycle
     }
 
     /// Sends a request and returns the response.
@@ -168,7 +172,7 @@ impl Client {
     }
 
     /// Like `call`, for a response that is an endless stream. The time limit applies to its start.
-    /// Also returns the member's turn, for [`Client::leave`].
+    /// Also returns the member's turn, for [`Client::receive`].
     pub(crate) async fn open<T, F, A>(&self, ask: F) -> Result<(Turn, T), Error>
     where
         F: Fn(Channel) -> A,
@@ -181,48 +185,101 @@ impl Client {
     /// not answer, later calls go to the next one.
     pub(crate) async fn once<T, F, A>(&self, bound: Duration, ask: F) -> Result<(Turn, T), Fault>
     where
-        F: FnOnce(Channel) -> A,
+        F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let (turn, member) = self.shared.pool.current();
-        let prepared = tokio::time::timeout(bound, member.channel.prepare()).await;
-        let token = member.channel.token();
-        let answer = match prepared {
-            Ok(Ok(())) => tokio::time::timeout(bound, ask(member.channel.clone())).await,
-            // The call itself was not sent.
-            Ok(Err(status)) => match Fault::of(&status) {
-                Fault::Lost(text) => Ok(Err(Status::unavailable(text))),
-                _ => Ok(Err(status)),
-            },
-            Err(late) => Err(late),
+        let pool = self.pool();
+        let turn = pool.turn();
+        let member = pool.member(turn);
+        let give_up = Moment::now().after(bound);
+
+        // Boxed, because the futures of callers would otherwise grow by several copies of it.
+        let response = Box::pin(async { self.authenticated(pool.channel(member), ask).await });
+        let response = tokio::select! {
+            biased;
+            _ = self.lifecycle().closed() => return Err(Fault::Answered(Error::Closed)),
+            response = tokio::time::timeout(bound, response) => response,
         };
-        let fault = match answer {
+        let fault = match response {
             Ok(Ok(response)) => {
-                self.shared.pool.reached();
-                return Ok((turn, response.into_inner()));
+                pool.reached();
+                return Ok((turn, response));
             }
-            Ok(Err(status)) if self.shared.login.is_needed_after(&status) => {
-                match member.channel.log_in(token).await {
-                    // The call was refused, so it can be repeated with the new token.
-                    Ok(()) => return Err(Fault::NotDone(status.message().to_owned())),
-                    Err(status) => Fault::of(&status).at(&member.address),
-                }
-            }
-            Ok(Err(status)) => Fault::of(&status).at(&member.address),
+            Ok(Err(fault)) => fault.at(&member.address),
             Err(_) => Fault::Lost(format!("{} gave no answer within {bound:.1?}", member.address)),
         };
-        if !matches!(fault, Fault::Answered(_)) {
-            self.shared.pool.leave(turn);
+
+        tracing::debug!(member = member.address, ?fault, "attempt failed");
+        match fault {
+            Fault::Answered(_) => {}
+            Fault::Lost(_) if Moment::now() >= give_up => {
+                pool.reconnect(turn);
+                pool.abandon(turn);
+            }
+            _ => pool.leave(turn),
         }
         if !matches!(fault, Fault::NotConnected(_)) {
-            self.shared.pool.reached();
+            pool.reached();
         }
         Err(fault)
     }
 
-    /// Makes later calls start with another member, after a stream from this one has broken.
-    pub(crate) fn leave(&self, turn: Turn) {
-        self.shared.pool.leave(turn);
+    /// Sends a request. If the member refuses the auth token, logs in and sends it once more.
+    async fn authenticated<T, F, A>(&self, channel: Channel, ask: F) -> Result<T, Fault>
+    where
+        F: Fn(Channel) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let login_failed = |status| match Fault::of(&status) {
+            Fault::Lost(text) => Fault::NotDone(text),
+            fault => fault,
+        };
+        channel.prepare().await.map_err(login_failed)?;
+
+        let token = channel.token();
+        match ask(channel.clone()).await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) if self.shared.login.is_needed_after(&status) => {}
+            Err(status) => return Err(Fault::of(&status)),
+        }
+
+        channel.log_in(token).await.map_err(login_failed)?;
+        ask(channel).await.map(Response::into_inner).map_err(|status| self.fault(&status))
+    }
+
+    /// Classifies a status. A refused auth token is not final if the client can log in.
+    fn fault(&self, status: &Status) -> Fault {
+        match self.shared.login.is_needed_after(status) {
+            true => Fault::NotDone(status.message().to_owned()),
+            false => Fault::of(status),
+        }
+    }
+
+    /// Returns a stream's next message, or `None` if it must be reopened: it broke, its member was
+    /// abandoned, or it stayed silent until `limit`. Cancel-safe.
+    pub(crate) async fn receive<T>(
+        &self,
+        (turn, stream): &mut (Turn, Streaming<T>),
+        limit: Moment,
+    ) -> Result<Option<T>, Error> {
+        let fault = tokio::select! {
+            biased;
+            _ = self.lifecycle().closed() => return Err(Error::Closed),
+            message = stream.message() => match message {
+                Ok(Some(message)) => return Ok(Some(message)),
+                Ok(None) => Fault::Lost("the member ended the stream".into()),
+                Err(status) => self.fault(&status),
+            },
+            () = self.pool().abandoned(*turn) => return Ok(None),
+            () = tokio::time::sleep(limit.since(Moment::now())) => Fault::Lost("the stream is silent".into()),
+        };
+        if let Fault::Answered(error) = fault {
+            return Err(error);
+        }
+
+        tracing::debug!(member = self.pool().member(*turn).address, ?fault, "reopening a stream");
+        self.pool().leave(*turn);
+        Ok(None)
     }
 
     async fn attempts<T, F, A>(&self, repeat: Repeat, span: Duration, ask: F) -> Result<(Turn, T), Error>
@@ -241,7 +298,16 @@ impl Client {
                 // An earlier timeout would gain nothing, as the call could not be sent again.
                 Repeat::IfNotDone => left,
             };
-            let fault = match self.once(bound, |channel| ask(channel, bound)).await {
+            let turn = self.pool().turn();
+            let response = tokio::select! {
+                biased;
+                response = self.once(bound, |channel| ask(channel, bound)) => response,
+                // A waiting call cannot tell a frozen member from a long wait.
+                () = self.pool().abandoned(turn), if !span.is_zero() => {
+                    Err(Fault::Lost("the member stopped responding".into()))
+                }
+            };
+            let fault = match response {
                 Ok(answer) => return Ok(answer),
                 Err(Fault::Answered(error)) => return Err(error),
                 Err(Fault::Lost(text)) if repeat == Repeat::IfNotDone => return Err(Error::Unknown(text)),

@@ -46,6 +46,17 @@ pub fn unix_ms() -> i64 {
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
+/// Converts a duration to the protocol's whole seconds. Rounds up, so that no TTL, delay or
+/// deadline is shorter than requested.
+pub fn whole_seconds(span: Duration) -> i64 {
+    i64::try_from(span.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX)
+}
+
+/// Converts the protocol's seconds to a duration. Negative values become zero.
+pub fn seconds(count: i64) -> Duration {
+    Duration::from_secs(u64::try_from(count).unwrap_or_default())
+}
+
 /// Sleeps until the given moment. Returns up to half a second late if the machine was suspended
 /// meanwhile.
 pub async fn sleep_until(moment: Moment) {

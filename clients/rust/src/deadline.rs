@@ -18,6 +18,8 @@ use crate::clock::Moment;
 const DRIFT: u32 = 20;
 /// Minimum time reserved for stopping the work.
 const MARGIN_MIN: Duration = Duration::from_millis(200);
+/// At least 1/30 of the TTL is reserved for it.
+const MARGIN_SHARE: u32 = 30;
 
 /// The deadlines that follow from the last confirmed renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,11 +75,15 @@ impl Deadline {
         self.sent.after(self.ttl / 2)
     }
 
-    /// Returns the time by which the work that the lease protects must have stopped. Work that is
-    /// still stopping then must end within the margin.
+    /// Returns the time at which the work that the lease protects is told to stop.
     pub fn stop_at(&self) -> Moment {
-        let margin = MARGIN_MIN.max(self.round_trip * 2).min(self.ttl / 4);
-        self.sent.after(self.ttl - self.ttl / DRIFT - margin)
+        let margin = MARGIN_MIN.max(self.ttl / MARGIN_SHARE).max(self.round_trip * 2).min(self.ttl / 4);
+        Moment(self.limit().0 - margin)
+    }
+
+    /// Returns the time by which that work must have stopped.
+    pub fn limit(&self) -> Moment {
+        self.sent.after(self.ttl - self.ttl / DRIFT)
     }
 
     /// Returns the time, by this machine's clock, from which the server may have granted to others
@@ -108,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn fifteen_seconds_are_stopped_just_after_fourteen() {
+    fn fifteen_seconds_are_stopped_just_before_fourteen() {
         let deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(ms(3)));
-        assert_eq!(deadline.stop_at().since(ORIGIN), ms(14_050));
+        assert_eq!(deadline.stop_at().since(ORIGIN), ms(13_750));
         assert_eq!(deadline.beat_at(0.5).since(ORIGIN), ms(5_000));
         assert_eq!(deadline.phase(ORIGIN.after(ms(7_499))), Phase::Held);
         assert_eq!(deadline.phase(ORIGIN.after(ms(7_500))), Phase::Doubtful);
-        assert_eq!(deadline.phase(ORIGIN.after(ms(14_050))), Phase::Over);
+        assert_eq!(deadline.phase(ORIGIN.after(ms(13_750))), Phase::Over);
     }
 
     /// S9: after a suspend, the first look at the clock shows that the time is over, before
@@ -151,7 +157,7 @@ mod tests {
             let ttl = ms(ttl_ms);
             let received = ORIGIN.after(ms(there_ms + back_ms).mul_f64(ours));
             let deadline = Deadline::confirmed(ttl, ORIGIN, received);
-            let true_stop_ms = deadline.stop_at().since(ORIGIN).as_secs_f64() * 1_000.0 / ours;
+            let true_stop_ms = deadline.limit().since(ORIGIN).as_secs_f64() * 1_000.0 / ours;
             let true_end_ms = there_ms as f64 + ttl_ms as f64 / theirs;
             prop_assert!(true_stop_ms < true_end_ms, "stops after {true_stop_ms} ms, server ends after {true_end_ms} ms");
         }

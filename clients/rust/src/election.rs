@@ -1,31 +1,35 @@
 //! Elections: becomes a candidate, leads for one term, hands over on request, and observes who
-//! leads. The server decides on the leader. This file keeps the candidate's stream open and resigns
-//! only after the leader's code has ended.
+//! leads. The server decides on the leader. A leader resigns only after its code has ended.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Deref;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
-use tenure_proto::tenure::v1::campaign_event::{self, Event};
+use tenure_proto::tenure::v1::acquisition::State as Listed;
+use tenure_proto::tenure::v1::campaign_event::Elected;
 use tenure_proto::tenure::v1::election_proclaim_response::Outcome as Proclaimed;
+use tenure_proto::tenure::v1::stand_response::Outcome as Standing;
 use tenure_proto::tenure::v1::{
-    CampaignEvent, CampaignRequest, ElectionHistoryRequest, ElectionLeaderRequest, ElectionLeaderResponse,
-    ElectionProclaimRequest, ElectionResignRequest, ElectionTerm, Handover, WithdrawRequest,
+    CampaignRequest, ElectionHistoryRequest, ElectionLeaderRequest, ElectionLeaderResponse,
+    ElectionProclaimRequest, ElectionTerm, Handover,
 };
-use tokio::sync::watch;
 
+use crate::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::backoff::Backoff;
 use crate::client::{Client, Repeat};
+use crate::clock::{Moment, sleep_until};
 use crate::error::Error;
-use crate::feed::Feed;
 use crate::held::Held;
 use crate::login::Channel;
+use crate::nesting::Callers;
 use crate::observer::Observer;
-use crate::session::Session;
+use crate::session::{Session, with_process_labels};
+use crate::untracked::Campaign;
 
 /// Maximum number of terms per request.
 const HISTORY_MAX: i64 = 1_000;
@@ -69,7 +73,13 @@ impl Election {
             candidate_id: id.into(),
             ..CampaignRequest::default()
         };
-        Candidate { client: self.client.clone(), request, ttl: Duration::from_secs(15), session: None }
+        Candidate {
+            client: self.client.clone(),
+            request,
+            ttl: Duration::from_secs(15),
+            session: None,
+            outer_sessions: Vec::new(),
+        }
     }
 
     /// Returns the leader and the candidates. If there is no leader, the response says why.
@@ -108,6 +118,7 @@ pub struct Candidate {
     request: CampaignRequest,
     ttl: Duration,
     session: Option<Session>,
+    outer_sessions: Vec<i64>,
 }
 
 impl Candidate {
@@ -153,9 +164,15 @@ impl Candidate {
         self
     }
 
+    /// Names sessions that wait for the caller, as [`Lock::nested_in`](crate::Lock::nested_in) does.
+    pub fn nested_in(mut self, sessions: impl IntoIterator<Item = i64>) -> Candidate {
+        self.outer_sessions.extend(sessions);
+        self
+    }
+
     /// Waits until this candidate is elected, runs `lead` for that one term, and resigns when
     /// `lead` has returned. The successor is the target of a handover if there is one, otherwise
-    /// the next candidate in order.
+    /// the next candidate in order. Candidates with the same id and session lead in turn.
     ///
     /// Returns an error if the term is lost, or if the session is lost before the election. If the
     /// future is dropped, the candidate withdraws. If no member answers after `lead` has returned,
@@ -165,89 +182,185 @@ impl Candidate {
         F: FnOnce(Term) -> A,
         A: Future<Output = T>,
     {
+        let elected = self.elected(None).await?;
+        elected.ok_or_else(|| Error::refused("an unlimited wait timed out"))?.run(lead).await
+    }
+
+    /// Like [`Candidate::run`], but withdraws and returns `None` if it is not elected within `wait`.
+    /// The limit does not apply to `lead`, nor to the first request.
+    pub async fn run_within<T, F, A>(&self, wait: Duration, lead: F) -> Result<Option<T>, Error>
+    where
+        F: FnOnce(Term) -> A,
+        A: Future<Output = T>,
+    {
+        match self.elected(Some(wait)).await? {
+            Some(leadership) => leadership.run(lead).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Runs `lead` for one term after another until `stop` completes. Stands again after every term,
+    /// loss and outage. `stop` ends a running term as a loss does: [`Held::lost`] returns, and the
+    /// leader resigns once `lead` has ended.
+    ///
+    /// Fails if the server refuses the candidate, the client is closed, or the session given to
+    /// [`Candidate::session`] is lost.
+    pub async fn run_until<F, A>(&self, stop: impl Future<Output = ()>, mut lead: F) -> Result<(), Error>
+    where
+        F: FnMut(Term) -> A,
+        A: Future<Output = ()>,
+    {
+        let mut stop = pin!(stop);
+        loop {
+            let leadership = tokio::select! {
+                biased;
+                () = &mut stop => return Ok(()),
+                leadership = self.elected_despite_outages() => leadership?,
+            };
+
+            let held = leadership.term.held.clone();
+            let mut leading = pin!(leadership.run(&mut lead));
+            tokio::select! {
+                _ = &mut leading => continue,
+                () = &mut stop => held.end("the candidate was stopped"),
+            }
+
+            // The only possible error is the loss caused above.
+            let _ = leading.await;
+            return Ok(());
+        }
+    }
+
+    async fn elected_despite_outages(&self) -> Result<Leadership, Error> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.elected(None).await {
+                Ok(Some(leadership)) => return Ok(leadership),
+                Ok(None) | Err(Error::Lost(_)) => self.session.as_ref().map_or(Ok(()), Session::check)?,
+                Err(error) if error.is_transient() => {
+                    tracing::warn!(election = self.request.name, %error, "cannot stand; retrying");
+                }
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(backoff.pause()).await;
+        }
+    }
+
+    /// Waits for a valid term. Returns `None` after `wait`.
+    async fn elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
+        let give_up = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),
             None => self.client.session(self.ttl).await?,
         };
-        let request = CampaignRequest { session_id: session.id(), ..self.request.clone() };
-        let mut withdrawal = Withdrawal { client: self.client.clone(), request: Some(request.clone()) };
-        let mut campaign = Campaign::new(self.client.clone(), request);
-        let elected = loop {
-            let event = tokio::select! {
-                event = campaign.next() => event,
-                loss = session.lost() => {
-                    withdrawal.request = None;
-                    return Err(Error::Lost(loss.to_string()));
-                }
+        let owner = self.request.candidate_id.clone();
+        let identity = Identity { session, kind: Kind::Term, name: self.request.name.clone(), owner };
+        let callers = Callers::of(&identity, &self.outer_sessions, wait.is_some());
+
+        let elected = tokio::select! {
+            biased;
+            loss = identity.session.lost() => return Err(Error::Lost(loss.to_string())),
+            elected = self.campaign(&identity, give_up) => elected?,
+            error = callers.deadlock(&identity) => return Err(error),
+        };
+        if elected.is_none() && self.session.is_none() {
+            // If this fails, the session expires.
+            let _ = identity.session.close().await;
+        }
+        Ok(elected)
+    }
+
+    /// Stands, with a new acquisition whenever one ends before its term could be used.
+    async fn campaign(&self, identity: &Identity, give_up: Moment) -> Result<Option<Leadership>, Error> {
+        let mut backoff = Backoff::default();
+        loop {
+            let mut acquisition = tokio::select! {
+                biased;
+                begun = Acquisition::begin(identity.clone(), self.session.is_none()) => begun?,
+                () = sleep_until(give_up) => return Ok(None),
             };
-            match event? {
-                Event::Elected(elected) => break elected,
-                Event::Ended(ended) => return Err(over(&session, &ended)),
-                Event::Waiting(_)
-                | Event::HandoverRequested(_)
-                | Event::HandoverEnded(_)
-                | Event::Progress(_) => {}
+            let session_id = identity.session.id();
+            let request = CampaignRequest {
+                session_id,
+                acquisition_id: acquisition.wire_id(),
+                labels: with_process_labels(self.request.labels.clone()),
+                ..self.request.clone()
+            };
+
+            let mut stream =
+                (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
+            let elected = match &mut stream {
+                Some(stream) => stream.elected(give_up).await?,
+                None => self.stand(&acquisition, request, give_up).await?,
+            };
+            if let Some(elected) = elected
+                && let Ok(held) = acquisition.accept(elected.token, elected.guard)
+            {
+                if let Some(stream) = stream {
+                    acquisition.follow(stream.follow(held.clone()));
+                }
+                let term = Term { held, epoch: elected.epoch, seq: Arc::default() };
+                return Ok(Some(Leadership { term, acquisition }));
             }
-        };
-        let (term, reins) = Term::new(&self.request.name, session, elected);
-        let done = tokio::select! {
-            done = term.held.through(lead(term.clone())) => done,
-            never = follow(&mut campaign, &term, &reins) => match never {},
-        };
-        // The leader's code must have ended before the leader resigns.
-        if term.check().is_ok() {
-            let resigned = term.resign().await;
-            if self.session.is_none() {
-                // If this fails, the session expires by itself.
-                let _ = term.session().close().await;
-            } else if resigned.is_err() {
-                tokio::spawn(term.resign_at_last());
+
+            drop(stream);
+            identity.session.check()?;
+            acquisition.discard().await;
+            if Moment::now() >= give_up {
+                return Ok(None);
+            }
+            tokio::time::sleep(backoff.pause()).await;
+        }
+    }
+
+    /// Waits until a tracked candidacy is elected. Returns `None` if it has ended, or at `give_up`.
+    async fn stand(
+        &self,
+        acquisition: &Acquisition,
+        request: CampaignRequest,
+        give_up: Moment,
+    ) -> Result<Option<Elected>, Error> {
+        // Reports before this revision cannot contain news.
+        let mut news_from = 0;
+        loop {
+            let response = match self.client.operate().stand(request.clone()).await {
+                Ok(response) => response,
+                Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),
+                Err(error) if error.is_transient() && Moment::now() < give_up => continue,
+                Err(error) => return Err(error),
+            };
+            if response.outcome() == Standing::Leading {
+                let guard = response.guard;
+                return Ok(response.term.map(|term| Elected { epoch: term.epoch, token: term.token, guard }));
+            }
+
+            news_from = news_from.max(response.header.map_or(0, |header| header.revision));
+            let news = acquisition.session().life().wait_for(move |ledger| {
+                let revision = ledger.report_revision();
+                (revision >= news_from && acquisition.listed(ledger) != Some(Listed::Waiting))
+                    .then_some(revision)
+            });
+            tokio::select! {
+                revision = news => news_from = revision + 1,
+                () = sleep_until(give_up) => return Ok(None),
             }
         }
-        withdrawal.request = None;
+    }
+}
+
+/// A term whose code has not started yet.
+struct Leadership {
+    term: Term,
+    acquisition: Acquisition,
+}
+
+impl Leadership {
+    async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
+        let done = self.term.through(|| lead(self.term.clone())).await;
+        // The work is done even if no member answers. Resigning then continues in the background.
+        let _ = self.acquisition.end().await;
         done
     }
-}
-
-/// Passes the server's events on to the term while the leader's code runs.
-async fn follow(campaign: &mut Campaign, term: &Term, reins: &Reins) -> std::convert::Infallible {
-    loop {
-        match campaign.next().await {
-            Ok(Event::HandoverRequested(handover)) => {
-                reins.handover.send_replace(Some(handover));
-            }
-            Ok(Event::HandoverEnded(_)) => {
-                reins.handover.send_replace(None);
-            }
-            Ok(Event::Ended(ended)) => {
-                let Error::Lost(why) = over(term.session(), &ended) else { continue };
-                reins.taken.send_replace(Some(why));
-                std::future::pending().await
-            }
-            Ok(Event::Elected(_) | Event::Waiting(_) | Event::Progress(_)) => {}
-            // The session's own clock decides from here on.
-            Err(_) => std::future::pending().await,
-        }
-    }
-}
-
-fn over(session: &Session, ended: &campaign_event::Ended) -> Error {
-    use campaign_event::ended::Reason;
-    let why = match ended.reason() {
-        Reason::SessionLost => {
-            session.ended();
-            "the server ended it".to_owned()
-        }
-        Reason::Withdrawn => "the candidate was withdrawn".to_owned(),
-        Reason::TermEnded | Reason::Unspecified => {
-            format!("the term ended: {}{}", ended.end().as_str_name().to_lowercase(), note(&ended.note))
-        }
-    };
-    Error::Lost(why)
-}
-
-fn note(text: &str) -> String {
-    if text.is_empty() { String::new() } else { format!(" ({text})") }
 }
 
 /// A term that this candidate leads. It dereferences to [`Held`].
@@ -255,14 +368,8 @@ fn note(text: &str) -> String {
 pub struct Term {
     held: Held,
     epoch: i64,
-    handover: watch::Receiver<Option<Handover>>,
     /// Sequence number of the last published value.
     seq: Arc<AtomicI64>,
-}
-
-struct Reins {
-    handover: watch::Sender<Option<Handover>>,
-    taken: watch::Sender<Option<String>>,
 }
 
 impl Deref for Term {
@@ -274,15 +381,6 @@ impl Deref for Term {
 }
 
 impl Term {
-    fn new(name: &str, session: Session, elected: campaign_event::Elected) -> (Term, Reins) {
-        let mut guard = elected.guard.unwrap_or_default();
-        guard.token = elected.token;
-        let (held, taken) = Held::new(name, session, guard);
-        let (handing, handover) = watch::channel(None);
-        let term = Term { held, epoch: elected.epoch, handover, seq: Arc::default() };
-        (term, Reins { handover: handing, taken })
-    }
-
     /// Returns the number of the term: 1 for the election's first term, then increasing by one.
     pub fn epoch(&self) -> i64 {
         self.epoch
@@ -291,12 +389,7 @@ impl Term {
     /// Waits until a planned switchover asks this leader to hand over. If the leader's code returns
     /// before the deadline, the successor's term starts in the revision that ends this one.
     pub async fn handover(&self) -> Handover {
-        let mut handover = self.handover.clone();
-        match handover.wait_for(Option::is_some).await {
-            Ok(asked) => asked.clone().unwrap_or_default(),
-            // No request can arrive any more.
-            Err(_) => std::future::pending().await,
-        }
+        self.grant().wait_for(|status| status.handover.clone()).await
     }
 
     /// Publishes a new value for this leader, which observers receive. Returns [`Error::Stale`] if
@@ -311,75 +404,6 @@ impl Term {
             Proclaimed::NotCurrent => Err(Error::Stale("the term is over; nothing was proclaimed".into())),
             Proclaimed::Proclaimed | Proclaimed::Superseded | Proclaimed::Unspecified => Ok(()),
         }
-    }
-
-    async fn resign(&self) -> Result<(), Error> {
-        let resign = ElectionResignRequest {
-            name: self.name().to_owned(),
-            token: self.token(),
-            ..ElectionResignRequest::default()
-        };
-        let ask = |channel, request| async move { elections(channel).resign(request).await };
-        self.session().client().call(Repeat::Harmless, resign, ask).await.map(|_| ())
-    }
-}
-
-impl Term {
-    /// Resigns. Retries until a member answers or the term is lost.
-    async fn resign_at_last(self) {
-        let mut backoff = Backoff::default();
-        while self.check().is_ok()
-            && let Err(Error::Unavailable(_) | Error::Unknown(_)) = self.resign().await
-        {
-            tokio::time::sleep(backoff.pause()).await;
-        }
-    }
-}
-
-/// The events of a candidacy. After a reconnect the server continues with the candidate's current
-/// state.
-struct Campaign(Feed<CampaignRequest, CampaignEvent>);
-
-impl Campaign {
-    fn new(client: Client, request: CampaignRequest) -> Campaign {
-        Campaign(Feed::new(client, request, |channel, request| {
-            Box::pin(async move { elections(channel).campaign(request).await })
-        }))
-    }
-
-    async fn next(&mut self) -> Result<Event, Error> {
-        loop {
-            if let Some(event) = self.0.next().await?.event {
-                return Ok(event);
-            }
-        }
-    }
-}
-
-/// Withdraws the candidate if `run` is dropped before it has finished. This is one attempt; if it
-/// fails, the candidacy ends with the session.
-struct Withdrawal {
-    client: Client,
-    /// `None` once there is nothing to withdraw.
-    request: Option<CampaignRequest>,
-}
-
-impl Drop for Withdrawal {
-    fn drop(&mut self) {
-        let (Some(request), Ok(runtime)) = (self.request.take(), tokio::runtime::Handle::try_current())
-        else {
-            return;
-        };
-        let client = self.client.clone();
-        let withdraw = WithdrawRequest {
-            name: request.name,
-            session_id: request.session_id,
-            candidate_id: request.candidate_id,
-        };
-        runtime.spawn(async move {
-            let ask = |channel, request| async move { elections(channel).withdraw(request).await };
-            let _ = client.call(Repeat::Harmless, withdraw, ask).await;
-        });
     }
 }
 

@@ -5,6 +5,8 @@ use std::error::Error as _;
 
 use prost::Message;
 use tenure_recipes::{Cause, Failure, Outage};
+use tonic::body::Body;
+use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, ConnectError, Status};
 
 /// The reason why a call failed. The variant tells whether the call may have been executed.
@@ -38,6 +40,9 @@ pub enum Error {
     /// The client's configuration is invalid.
     #[error("{0}")]
     Setup(String),
+    /// The client was closed. A call that was in progress may have been executed.
+    #[error("the client is closed")]
+    Closed,
 }
 
 impl Error {
@@ -53,6 +58,11 @@ impl Error {
     /// Returns whether the server does not know the requested lease, session or other object.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Refused { code: Code::NotFound, .. })
+    }
+
+    /// Returns whether the call failed for lack of a response, so that a later one may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Unknown(_))
     }
 
     pub(crate) fn refused(text: impl Into<String>) -> Error {
@@ -101,6 +111,21 @@ impl Fault {
             code => Fault::Answered(Error::Refused { code, reason, text: text.to_owned() }),
         }
     }
+}
+
+/// Replaces a proxy's error page, which would be decoded as a corrupt message, with a gRPC status.
+pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
+    let status = response.status();
+    if status == StatusCode::OK || response.headers().contains_key("grpc-status") {
+        return response;
+    }
+
+    let (code, advice) = match status {
+        StatusCode::PAYLOAD_TOO_LARGE => (Code::ResourceExhausted, "; raise its limit for request bodies"),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Code::PermissionDenied, ""),
+        _ => (Code::Unavailable, ""),
+    };
+    Status::new(code, format!("a proxy responded with HTTP {status}{advice}")).into_http()
 }
 
 /// Returns whether the request never left: no connection was made, or the connection closed while the request still waited for
@@ -170,6 +195,7 @@ impl From<Error> for Failure {
             Error::Unavailable(text) => Failure::Unavailable(Outage::new(Cause::NoQuorum, text)),
             Error::Unknown(text) => Failure::Unknown(Outage::new(Cause::NoQuorum, text)),
             Error::Compacted { at } => Failure::Compacted { at },
+            Error::Closed => Failure::Invalid(error.to_string()),
             Error::Lost(_) => Failure::LeaseUnknown,
             Error::Stale(text) | Error::Setup(text) => Failure::Invalid(text),
             Error::Refused { code, text, .. } => match code {
@@ -203,6 +229,16 @@ mod tests {
         for code in [Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::Internal] {
             assert!(matches!(fault(code, "whatever"), Fault::Lost(_)), "{code:?}");
         }
+    }
+
+    #[test]
+    fn error_pages_of_proxies_are_retried_unless_they_are_final() {
+        let fault = |status: u16| {
+            let page = Response::builder().status(status).body(Body::empty()).unwrap();
+            Fault::of(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
+        };
+        assert_eq!(fault(502), Fault::Lost("a proxy responded with HTTP 502 Bad Gateway".into()));
+        assert!(matches!(fault(413), Fault::Answered(Error::Refused { code: Code::ResourceExhausted, .. })));
     }
 
     #[test]

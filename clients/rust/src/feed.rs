@@ -1,14 +1,20 @@
 //! A server stream that is reopened whenever it breaks. The caller can change the request between
 //! messages, and decides what to do with messages that are repeated after a reconnect.
 
+use std::time::Duration;
+
 use futures::future::BoxFuture;
 use tonic::{Response, Status, Streaming};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::error::{Error, Fault};
+use crate::clock::Moment;
+use crate::error::Error;
 use crate::login::Channel;
 use crate::pool::Turn;
+
+/// Interval of the heartbeats on streams of locks, elections and the registry.
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10);
 
 pub(crate) type Opened<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
 
@@ -22,11 +28,33 @@ pub(crate) struct Feed<M, T> {
     /// it when this increases.
     pub openings: u64,
     backoff: Backoff,
+    /// Silence after which the stream is reopened.
+    silence_max: Duration,
+    last_heard: Moment,
 }
 
 impl<M: Clone, T> Feed<M, T> {
     pub fn new(client: Client, question: M, open: fn(Channel, M) -> Opened<T>) -> Feed<M, T> {
-        Feed { client, question, open, stream: None, openings: 0, backoff: Backoff::default() }
+        Feed {
+            client,
+            question,
+            open,
+            stream: None,
+            openings: 0,
+            backoff: Backoff::default(),
+            silence_max: Duration::MAX,
+            last_heard: Moment::now(),
+        }
+    }
+
+    /// Reopens the stream when two heartbeats are missing. Pings do not detect that behind a proxy.
+    pub fn with_heartbeat(self, interval: Duration) -> Feed<M, T> {
+        Feed { silence_max: interval * 5 / 2, ..self }
+    }
+
+    /// Drops the stream, so that the current request is sent next.
+    pub fn restart(&mut self) {
+        self.stream = None;
     }
 
     /// Returns the next message. While no member can be reached, keeps trying without a time limit.
@@ -34,34 +62,38 @@ impl<M: Clone, T> Feed<M, T> {
     /// future is dropped.
     pub async fn next(&mut self) -> Result<T, Error> {
         loop {
-            let Some((turn, stream)) = &mut self.stream else {
-                let (open, question) = (self.open, &self.question);
-                match self.client.open(|channel| open(channel, question.clone())).await {
-                    Ok(opened) => {
-                        self.stream = Some(opened);
-                        self.openings += 1;
-                    }
-                    Err(Error::Unavailable(_) | Error::Unknown(_)) => {
-                        tokio::time::sleep(self.backoff.pause()).await;
-                    }
-                    Err(error) => return Err(error),
-                }
-                continue;
-            };
-            let fault = match stream.message().await {
-                Ok(Some(message)) => {
-                    self.backoff = Backoff::default();
-                    return Ok(message);
-                }
-                Ok(None) => Fault::Lost("the member ended the stream".into()),
-                Err(status) => Fault::of(&status),
-            };
-            match fault {
-                Fault::Answered(error) => return Err(error),
-                Fault::NotConnected(_) | Fault::NotDone(_) | Fault::Lost(_) => self.client.leave(*turn),
+            if let Some(message) = self.step().await? {
+                return Ok(message);
             }
+        }
+    }
+
+    /// Like [`Feed::next`], but returns `None` each time the stream has been opened.
+    pub async fn step(&mut self) -> Result<Option<T>, Error> {
+        if let Some(stream) = &mut self.stream {
+            let received = self.client.receive(stream, self.last_heard.after(self.silence_max)).await;
+            if let Ok(Some(_)) = received {
+                self.backoff = Backoff::default();
+                self.last_heard = Moment::now();
+                return received;
+            }
+
             self.stream = None;
+            received?;
             tokio::time::sleep(self.backoff.pause()).await;
         }
+
+        let (open, question) = (self.open, &self.question);
+        self.stream = loop {
+            match self.client.open(|channel| open(channel, question.clone())).await {
+                Ok(stream) => break Some(stream),
+                Err(error) if error.is_transient() => {}
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(self.backoff.pause()).await;
+        };
+        self.openings += 1;
+        self.last_heard = Moment::now();
+        Ok(None)
     }
 }

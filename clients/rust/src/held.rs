@@ -1,39 +1,46 @@
 //! The state that locks and elections share while a holder's code runs: the guard, the time left,
 //! and the notice that the grant has ended. Only acquisition and release differ between the two.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use tenure_proto::tenure::v1::Guard;
-use tokio::sync::watch;
 
+use crate::acquisition::Identity;
 use crate::clock::{Moment, sleep_until};
 use crate::error::Error;
+use crate::grant::Grant;
 use crate::kv::Kv;
+use crate::nesting;
 use crate::session::Session;
 
 /// A grant of a lock or a term. It is valid for as long as [`Held::check`] succeeds. Clones refer
 /// to the same grant.
 #[derive(Clone)]
 pub struct Held {
-    name: String,
-    session: Session,
+    identity: Identity,
     guard: Guard,
-    /// The reason why the grant ended, if the server reported its end before the session was lost.
-    taken: watch::Receiver<Option<String>>,
+    grant: Grant,
 }
 
 impl Held {
-    /// Creates the grant, and the sender that reports its end.
-    pub(crate) fn new(name: &str, session: Session, guard: Guard) -> (Held, watch::Sender<Option<String>>) {
-        let (take, taken) = watch::channel(None);
-        (Held { name: name.to_owned(), session, guard, taken }, take)
+    pub(crate) fn new(identity: Identity, guard: Guard, grant: Grant) -> Held {
+        Held { identity, guard, grant }
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(crate) fn grant(&self) -> &Grant {
+        &self.grant
     }
 
     /// Returns the name of the lock or election.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.identity.name
     }
 
     /// Returns the fencing token. Later grants of the same name have greater tokens. A service that
@@ -51,54 +58,91 @@ impl Held {
 
     /// Returns a [`Kv`] whose writes are refused once this grant has ended.
     pub fn kv(&self) -> Kv {
-        self.session.client().kv().with_guard(&self.guard)
+        self.session().client().kv().with_guard(&self.guard)
     }
 
     pub fn session(&self) -> &Session {
-        &self.session
+        &self.identity.session
     }
 
     /// Returns an error if the grant has ended. Sends no request and takes no time, so call it
     /// before each step that has effects outside this process.
     pub fn check(&self) -> Result<(), Error> {
-        match &*self.taken.borrow() {
-            Some(why) => Err(Error::Lost(why.clone())),
-            None => self.session.check(),
+        // Here and below, the session is read first: a renewal in between may extend the session
+        // and end the grant.
+        let session = self.session().check();
+        match self.grant.read(|status| status.end.clone()) {
+            Some(end) => Err(Error::Lost(end.reason)),
+            None => session,
         }
     }
 
     /// Returns how long the grant may still be relied on. Zero once it has ended. Use it as the
     /// time limit for any step that cannot be cancelled.
     pub fn remaining(&self) -> Duration {
-        if self.taken.borrow().is_some() { Duration::ZERO } else { self.session.remaining() }
+        let remaining = self.session().remaining();
+        if self.grant.has_ended() { Duration::ZERO } else { remaining }
+    }
+
+    /// Returns the time within which the work must have stopped, unless the grant is renewed. It
+    /// exceeds [`Held::remaining`] by a margin for stopping. After a loss it only decreases.
+    pub fn time_to_stop(&self) -> Duration {
+        self.limit().since(Moment::now())
+    }
+
+    fn limit(&self) -> Moment {
+        let limit = self.session().life().deadline().limit();
+        self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit))
     }
 
     /// Waits until the grant has ended, and returns the reason. Await it alongside the work.
     pub async fn lost(&self) -> Error {
-        let mut taken = self.taken.clone();
         tokio::select! {
-            loss = self.session.lost() => Error::Lost(loss.to_string()),
-            Ok(why) = taken.wait_for(Option::is_some) => {
-                Error::Lost(why.clone().unwrap_or_default())
-            }
+            biased;
+            end = self.grant.wait_for(|status| status.end.clone()) => Error::Lost(end.reason),
+            loss = self.session().lost() => Error::Lost(loss.to_string()),
         }
     }
 
-    /// Runs `work`. If the grant is lost, [`Held::lost`] returns, and `work` has until the end of
-    /// the session's TTL to return. After that its future is dropped. In either case `work` no
-    /// longer runs when this function returns.
-    pub(crate) async fn through<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        let mut work = pin!(work);
-        let why = tokio::select! {
-            done = &mut work => return Ok(done),
-            why = self.lost() => why,
+    /// Ends the grant in this process.
+    pub(crate) fn end(&self, reason: &str) {
+        self.grant.end(reason, self.limit());
+    }
+
+    /// Runs `work` if the grant is valid, and drops it once [`Held::time_to_stop`] is zero. Fails if
+    /// the grant ended before `work` did. `work` no longer runs when this function returns.
+    pub(crate) async fn through<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
+        // Registered before the check, so that a concurrent close either waits or fails the check.
+        let _running = self.session().life().running.subscribe();
+        self.check()?;
+
+        let mut work = pin!(nesting::scope(self.identity.clone(), async { work().await }));
+        // After a pause of the process, the work may wake before any timer.
+        let guarded = poll_fn(|context| match self.time_to_stop().is_zero() {
+            true => Poll::Ready(None),
+            false => work.as_mut().poll(context).map(Some),
+        });
+        let output = tokio::select! {
+            biased;
+            () = self.limit_passed() => None,
+            output = guarded => output,
         };
-        let end = Moment::now().after(self.session.remaining_at_server());
-        tokio::select! {
-            // The grant has ended, so the result must not be used.
-            _ = &mut work => {}
-            () = sleep_until(end) => {}
+
+        self.check()?;
+        output.ok_or_else(|| Error::Lost("the grant's deadline has passed".into()))
+    }
+
+    async fn limit_passed(&self) {
+        let error = self.lost().await;
+        tracing::warn!(name = self.name(), token = self.token(), %error, "grant ended; stopping its work");
+
+        // Closing the session can bring the limit forward.
+        loop {
+            let limit = self.limit();
+            tokio::select! {
+                () = sleep_until(limit) => return,
+                _ = self.grant.wait_for(|status| status.end.clone().filter(|end| end.limit < limit)) => {}
+            }
         }
-        Err(why)
     }
 }

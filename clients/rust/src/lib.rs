@@ -36,8 +36,13 @@
 //!   deadline uses this machine's own clock, which also runs during suspend, and counts from the
 //!   *sending* of the last confirmed renewal. A holder therefore stops before the server grants its
 //!   lock to others.
-//! - The crate starts no threads. Sessions, registrations and similar objects have one task each,
-//!   which ends when they are dropped.
+//! - A lock or term is released after its code has ended, never before: also after a loss, a panic
+//!   or a dropped future. A release that fails is retried for as long as the session lives.
+//! - The crate starts no threads. Sessions, registrations and similar objects have tasks that end
+//!   when they are dropped, or with [`Client::close`]. Code that blocks the runtime stops renewals.
+//!
+//! The crate logs through `tracing`, and [`Client::connection_events`] reports sessions that are
+//! suspended or lost. A proxy in front of the cluster must pass gRPC or plain TCP.
 //!
 //! ```text
 //! client  pool  options  backoff      calls: choice of the member, timeouts, retries
@@ -47,12 +52,16 @@
 //! users                               users, roles and permissions
 //! remote                              the same features, as the recipes use them
 //! session  deadline  clock            leases that renew themselves, and their deadlines
+//! renewal  ledger  grant              renewals, and the grants that they vouch for
+//! acquisition  untracked  nesting     ending acquisitions; older servers; deadlock detection
+//! lifecycle  tls                      connection states and closing; certificate files
 //! lock  election  held  observer      code that runs while a lock or a term is held
 //! registry  check  resolver  balance  service registration, health checks and discovery
 //! feed  operate                       streams that reconnect; calls for operators
 //! error                               errors, and which calls may be repeated
 //! ```
 
+mod acquisition;
 mod address;
 mod availability;
 mod backoff;
@@ -64,22 +73,30 @@ mod deadline;
 mod election;
 mod error;
 mod feed;
+mod grant;
 mod held;
 mod key;
 mod kv;
 mod lease;
+mod ledger;
+mod lifecycle;
 mod lock;
 mod login;
 mod members;
+mod nesting;
 mod observer;
 mod operate;
 mod options;
 mod pool;
 mod registry;
 mod remote;
+mod renewal;
 mod resolver;
 mod session;
+#[cfg(feature = "tls")]
+mod tls;
 mod txn;
+mod untracked;
 mod users;
 mod watch;
 
@@ -103,14 +120,17 @@ pub use availability::Availability;
 pub use balance::Picked;
 pub use check::{CheckResult, CheckTimes};
 pub use client::{Client, MemberStatus};
+pub use clock::whole_seconds;
 pub use election::{Candidate, Election, Term};
 pub use error::Error;
 pub use held::Held;
 pub use key::end_of_prefix;
 pub use kv::{Delete, Found, Get, Kv, Put};
 pub use lease::{LeaseLeft, Leases};
+pub use lifecycle::{ConnectionEvent, ConnectionState};
 pub use lock::{Lock, Locked};
 pub use members::Members;
+pub use nesting::DEADLOCK;
 pub use observer::Observer;
 pub use operate::{Operate, Telling};
 pub use options::Options;
@@ -118,6 +138,8 @@ pub use registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
 pub use remote::Remote;
 pub use resolver::Resolver;
 pub use session::{Loss, Session, State};
+#[cfg(feature = "tls")]
+pub use tls::TlsFiles;
 pub use txn::{Outcome, Txn, when};
 pub use users::Users;
 pub use watch::{Watch, Watching};
@@ -148,13 +170,13 @@ impl Client {
     }
 
     /// Opens a session. `ttl` is how long others wait if this process dies, and how long the
-    /// network may fail without the session being lost. It counts in whole seconds, at least 1. The
+    /// network may fail without the session being lost. It is rounded up to whole seconds. The
     /// server may grant a longer TTL.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         Session::open(self, ttl, BTreeMap::new()).await
     }
 
-    /// Opens a session with labels, which session listings show.
+    /// Opens a session with labels, which session listings show. `host` and `pid` are added.
     pub async fn labelled_session(
         &self,
         ttl: Duration,

@@ -5,32 +5,36 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_proto::tenure::v1::acquire_lock_response::Outcome;
+use tenure_proto::tenure::v1::acquisition::State as Listed;
 use tenure_proto::tenure::v1::convert_lock_response::Outcome as Converted;
-use tenure_proto::tenure::v1::lock_event::{Event, ReleaseRequested};
+use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 use tenure_proto::tenure::v1::{
-    AcquireLockRequest, ConvertLockRequest, FollowLockRequest, InspectLockRequest, InspectLockResponse,
-    LeaveLockRequest, LockEvent, LockGrant, LockMode, LockSpec, ReleaseLockRequest,
+    AcquireLockRequest, CheckLockTokenRequest, ConvertLockRequest, InspectLockRequest, InspectLockResponse,
+    LockGrant, LockMode, LockSpec,
 };
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tonic::Request;
 
+use crate::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::backoff::Backoff;
 use crate::client::{Client, Repeat};
-use crate::clock::Moment;
+use crate::clock::{Moment, whole_seconds};
 use crate::error::Error;
-use crate::feed::Feed;
 use crate::held::Held;
-use crate::lease;
 use crate::login::Channel;
-use crate::session::Session;
+use crate::nesting::Callers;
+use crate::session::{Session, with_process_labels};
+use crate::{lease, untracked};
 
 /// Maximum time that one request waits for the grant; then another one is sent. This bounds the
 /// delay after a connection has died silently.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
+/// Minimum time that a request waits, because 0 would leave the queue.
+const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// A named lock, or a number of its permits, with the options of the acquisition.
 ///
@@ -59,6 +63,7 @@ pub struct Lock {
     labels: BTreeMap<String, String>,
     ttl: Duration,
     session: Option<Session>,
+    outer_sessions: Vec<i64>,
 }
 
 impl Lock {
@@ -71,6 +76,7 @@ impl Lock {
             labels: BTreeMap::new(),
             ttl: Duration::from_secs(15),
             session: None,
+            outer_sessions: Vec::new(),
         }
     }
 
@@ -88,9 +94,9 @@ impl Lock {
     }
 
     /// Sets the lock delay: if this holder is lost, the lock is granted to others only after this
-    /// time. Use it for work that no guard protects. Counts in whole seconds.
+    /// time. Use it for work that no guard protects. It is rounded up to whole seconds.
     pub fn delay(mut self, delay: Duration) -> Lock {
-        self.delay_s = i64::try_from(delay.as_secs()).ok();
+        self.delay_s = Some(whole_seconds(delay));
         self
     }
 
@@ -113,9 +119,19 @@ impl Lock {
         self
     }
 
+    /// Names sessions whose grants last until the caller has finished, such as that of a parent
+    /// process. A wait that they block fails with the reason [`DEADLOCK`](crate::DEADLOCK).
+    pub fn nested_in(mut self, sessions: impl IntoIterator<Item = i64>) -> Lock {
+        self.outer_sessions.extend(sessions);
+        self
+    }
+
     /// Waits for the lock without a time limit, runs `work`, and releases the lock when `work` has
-    /// returned. If the lock is lost, [`Held::lost`] returns, and `work` has until the end of the
-    /// session's TTL to return. After that its future is dropped.
+    /// returned, has panicked or was dropped. If the lock is lost, [`Held::lost`] returns, and
+    /// `work` has [`Held::time_to_stop`] to return. After that its future is dropped.
+    ///
+    /// Locks are not reentrant. Inside `work`, an unlimited wait that this grant blocks fails with
+    /// the reason [`DEADLOCK`](crate::DEADLOCK).
     pub async fn run<T, F, A>(&self, work: F) -> Result<T, Error>
     where
         F: FnOnce(Held) -> A,
@@ -150,153 +166,130 @@ impl Lock {
         self.client.call(Repeat::Harmless, question, ask).await
     }
 
+    /// Returns whether `token` belongs to a current holder. The read is linearizable.
+    pub async fn check_token(&self, token: i64) -> Result<bool, Error> {
+        let request = CheckLockTokenRequest { name: self.spec.name.clone(), token, ..Default::default() };
+        Ok(self.client.operate().check_lock_token(request).await?.current)
+    }
+
     async fn acquire_by(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
-        let give_up = wait.map(|wait| Moment::now().after(wait));
-        let (session, own) = match &self.session {
-            Some(session) => (session.clone(), false),
-            None => (self.client.session(self.ttl).await?, true),
+        let give_up = Moment::now().after(wait.unwrap_or(Duration::MAX));
+        let session = match &self.session {
+            Some(session) => session.clone(),
+            None => self.client.session(self.ttl).await?,
         };
-        let mut place = Place {
-            session: session.clone(),
-            own,
-            name: self.spec.name.clone(),
-            owner: format!("{:016x}", lease::new_id()),
-            left: false,
-        };
-        let granted = tokio::select! {
-            granted = self.granted(&place, give_up) => granted?,
-            loss = session.lost() => {
-                place.left = true;
-                return Err(Error::Lost(loss.to_string()));
+
+        let mut backoff = Backoff::default();
+        loop {
+            let owner = format!("{:016x}", lease::new_id());
+            let identity =
+                Identity { session: session.clone(), kind: Kind::Lock, name: self.spec.name.clone(), owner };
+            let callers = Callers::of(&identity, &self.outer_sessions, wait.is_some());
+            let mut acquisition = Acquisition::begin(identity.clone(), self.session.is_none()).await?;
+
+            let granted = tokio::select! {
+                biased;
+                loss = session.lost() => Err(Error::Lost(loss.to_string())),
+                granted = self.granted(&mut acquisition, give_up) => granted,
+                error = callers.deadlock(&identity) => Err(error),
+            };
+            match granted {
+                Ok(Some(grant)) => {
+                    if let Ok(held) = acquisition.accept(grant.token, grant.guard) {
+                        return Ok(Some(Locked::new(acquisition, held)));
+                    }
+                }
+                Ok(None) => {
+                    let _ = acquisition.end().await;
+                    return Ok(None);
+                }
+                Err(error) if error.reason() == ACQUISITION_ENDED => {}
+                Err(error) => return Err(error),
             }
-        };
-        match granted {
-            Some(grant) => Ok(Some(Locked::new(place, grant))),
-            None => {
-                place.leave().await;
-                Ok(None)
-            }
+
+            // The acquisition ended before the caller could use it.
+            session.check()?;
+            acquisition.discard().await;
+            tokio::time::sleep(backoff.pause()).await;
         }
     }
 
     /// Repeats the request until the lock is granted or the time is over. Retries while no member
     /// answers; the session's end stops the caller.
-    async fn granted(&self, place: &Place, give_up: Option<Moment>) -> Result<Option<LockGrant>, Error> {
+    async fn granted(
+        &self,
+        acquisition: &mut Acquisition,
+        give_up: Moment,
+    ) -> Result<Option<LockGrant>, Error> {
+        let request = AcquireLockRequest {
+            locks: vec![self.spec.clone()],
+            session_id: acquisition.session().id(),
+            owner_id: acquisition.identity.owner.clone(),
+            wait_ms: Some(0),
+            delay_s: self.delay_s,
+            keep_place: Moment::now() < give_up,
+            labels: with_process_labels(self.labels.clone()),
+            acquisition_id: acquisition.wire_id(),
+            notify: false,
+        };
+        let attempts = AtomicU32::new(0);
+
         loop {
-            let left = give_up.map(|give_up| give_up.since(Moment::now()));
-            let span = left.unwrap_or(WAIT_AT_ONCE).min(WAIT_AT_ONCE);
-            let request = AcquireLockRequest {
-                locks: vec![self.spec.clone()],
-                session_id: place.session.id(),
-                owner_id: place.owner.clone(),
-                wait_ms: i64::try_from(span.as_millis()).ok(),
-                delay_s: self.delay_s,
-                // A broken connection must not cost the place in the queue.
-                keep_place: !span.is_zero(),
-                labels: self.labels.clone(),
-            };
-            let ask = |channel, request| async move { locks(channel).acquire(request).await };
-            match self.client.wait(span, Repeat::Harmless, request, ask).await {
-                Ok(mut answer) => match answer.outcome() {
-                    Outcome::Granted => return Ok(answer.grants.pop()),
-                    Outcome::Busy | Outcome::TimedOut => return Ok(None),
-                    Outcome::Queued | Outcome::Unspecified => {}
-                },
-                Err(error @ (Error::Unavailable(_) | Error::Unknown(_))) if left == Some(Duration::ZERO) => {
-                    return Err(error);
+            let life = acquisition.session().life();
+            let listed = acquisition.listed(&life.ledger.lock());
+            let span = give_up.since(Moment::now()).min(WAIT_AT_ONCE);
+            let span = if listed == Some(Listed::Granted) { span.min(WAIT_MIN) } else { span };
+            let until = Moment::now().after(span);
+
+            let ask = |channel, mut request: Request<AcquireLockRequest>| {
+                attempts.fetch_add(1, Ordering::Relaxed);
+                if request.get_ref().keep_place {
+                    let wait = until.since(Moment::now()) + WAIT_MIN;
+                    request.get_mut().wait_ms = i64::try_from(wait.as_millis()).ok();
                 }
-                Err(Error::Unavailable(_) | Error::Unknown(_)) => {}
+                async move { locks(channel).acquire(request).await }
+            };
+            let response = tokio::select! {
+                biased;
+                response = self.client.wait(span, Repeat::Harmless, request.clone(), ask) => response,
+                () = left_queue(acquisition, listed), if request.keep_place => continue,
+            };
+
+            let has_time = Moment::now() < give_up;
+            match response {
+                Ok(mut response) => match response.outcome() {
+                    Outcome::Granted => return Ok(response.grants.pop()),
+                    Outcome::Queued | Outcome::Unspecified if has_time => {}
+                    outcome => {
+                        acquisition.is_settled = outcome == Outcome::Busy && attempts.into_inner() == 1;
+                        return Ok(None);
+                    }
+                },
+                Err(error) if error.is_transient() && has_time => {}
                 Err(error) => return Err(error),
             }
         }
     }
 }
 
-/// A place in the queue, or a grant. If it is dropped, it is given up in the background.
-struct Place {
-    session: Session,
-    /// The session was opened for this lock only, and is closed with it.
-    own: bool,
-    name: String,
-    owner: String,
-    left: bool,
-}
-
-impl Place {
-    /// Returns the handle of a grant, and the task that follows its state.
-    fn hold(&self, grant: LockGrant) -> (Held, watch::Receiver<Option<ReleaseRequested>>, Following) {
-        let mut guard = grant.guard.unwrap_or_default();
-        guard.token = grant.token;
-        let (held, taken) = Held::new(&self.name, self.session.clone(), guard);
-        let (asking, asked) = watch::channel(None);
-        let question = FollowLockRequest {
-            name: self.name.clone(),
-            session_id: self.session.id(),
-            owner_id: self.owner.clone(),
-        };
-        let feed = Feed::new(self.session.client().clone(), question, |channel, request| {
-            Box::pin(async move { locks(channel).follow(request).await })
-        });
-        (held, asked, Following(tokio::spawn(follow(feed, taken, asking))))
-    }
-
-    /// Gives up the place. If no member answers, this continues in the background after the drop.
-    async fn leave(&mut self) {
-        self.left = end(self.session.clone(), self.own, self.leaving()).await.is_ok();
-    }
-
-    fn leaving(&self) -> LeaveLockRequest {
-        let (session_id, owner_id) = (self.session.id(), self.owner.clone());
-        LeaveLockRequest { names: vec![self.name.clone()], session_id, owner_id }
-    }
-}
-
-async fn end(session: Session, own: bool, leaving: LeaveLockRequest) -> Result<(), Error> {
-    if own {
-        return session.close().await;
-    }
-    let ask = |channel, request| async move { locks(channel).leave(request).await };
-    session.client().call(Repeat::Harmless, leaving, ask).await.map(|_| ())
-}
-
-/// Gives up a place. Retries until a member answers or the session has ended at the server.
-async fn end_at_last(session: Session, own: bool, leaving: LeaveLockRequest) {
-    let mut backoff = Backoff::default();
-    while let Err(Error::Unavailable(_) | Error::Unknown(_)) =
-        end(session.clone(), own, leaving.clone()).await
-        && !session.remaining_at_server().is_zero()
-    {
-        tokio::time::sleep(backoff.pause()).await;
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        if self.left {
-            return;
-        }
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(end_at_last(self.session.clone(), self.own, self.leaving()));
-        }
-    }
+/// Waits until a report changes the acquisition's state from `listed` to any but waiting. A call
+/// that has not returned by then may hang.
+async fn left_queue(acquisition: &Acquisition, mut listed: Option<Listed>) {
+    let left = acquisition.session().life().wait_for(|ledger| {
+        let previous = std::mem::replace(&mut listed, acquisition.listed(ledger));
+        (listed != previous && listed != Some(Listed::Waiting)).then_some(())
+    });
+    left.await;
 }
 
 /// A lock that is held. It dereferences to [`Held`]. [`Locked::release`] releases it at once; if it
-/// is dropped, it is released in the background.
+/// is dropped, it is released in the background. Do one of the two also after a loss, once the work
+/// has stopped: successors wait for that, or for the TTL.
 pub struct Locked {
     held: Held,
-    asked: watch::Receiver<Option<ReleaseRequested>>,
-    following: Following,
-    place: Place,
-}
-
-/// The task that follows the state of the grant.
-struct Following(JoinHandle<()>);
-
-impl Drop for Following {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    acquisition: Acquisition,
+    /// A conversion whose outcome is unknown, because it failed or was cancelled.
+    unconfirmed: Option<LockMode>,
 }
 
 impl Deref for Locked {
@@ -308,9 +301,11 @@ impl Deref for Locked {
 }
 
 impl Locked {
-    fn new(place: Place, grant: LockGrant) -> Locked {
-        let (held, asked, following) = place.hold(grant);
-        Locked { held, asked, following, place }
+    fn new(mut acquisition: Acquisition, held: Held) -> Locked {
+        if !acquisition.is_tracked() {
+            acquisition.follow(untracked::follow_lock(held.clone()));
+        }
+        Locked { held, acquisition, unconfirmed: None }
     }
 
     /// Returns the handle that [`Lock::run`] passes to the holder's code.
@@ -321,15 +316,11 @@ impl Locked {
     /// Waits until another client asks the holder to release the lock. The holder decides whether
     /// to comply.
     pub async fn release_requested(&self) -> ReleaseRequested {
-        let mut asked = self.asked.clone();
-        match asked.wait_for(Option::is_some).await {
-            Ok(asked) => asked.clone().unwrap_or_default(),
-            // No request can arrive any more.
-            Err(_) => std::future::pending().await,
-        }
+        self.grant().wait_for(|status| status.release_requested.clone()).await
     }
 
     /// Makes an exclusive grant shared, so that other shared holders can join. It keeps its token.
+    /// Treat the grant as shared from the call on, even if it fails or is cancelled.
     pub async fn downgrade(&mut self) -> Result<(), Error> {
         self.convert(LockMode::Shared).await.map(|_| ())
     }
@@ -344,25 +335,39 @@ impl Locked {
     }
 
     async fn convert(&mut self, mode: LockMode) -> Result<bool, Error> {
+        // Otherwise a delayed copy of the earlier conversion could undo this one.
+        if let Some(earlier) = self.unconfirmed.filter(|earlier| *earlier != mode) {
+            self.send_conversion(earlier).await?;
+        }
+        self.send_conversion(mode).await
+    }
+
+    async fn send_conversion(&mut self, mode: LockMode) -> Result<bool, Error> {
+        self.check()?;
+        self.unconfirmed = Some(mode);
+        self.grant().update(|status| status.upgrade_sent |= mode == LockMode::Exclusive);
+
         let request = ConvertLockRequest {
-            name: self.place.name.clone(),
-            token: self.held.token(),
+            name: self.name().to_owned(),
+            token: self.token(),
             mode: mode.into(),
-            session_id: self.place.session.id(),
-            owner_id: self.place.owner.clone(),
+            session_id: self.session().id(),
+            owner_id: self.identity().owner.clone(),
         };
         let ask = |channel, request| async move { locks(channel).convert(request).await };
-        let answer = self.place.session.client().call(Repeat::Harmless, request, ask).await?;
-        match answer.outcome() {
-            Converted::Busy => Ok(false),
-            Converted::NotCurrent => Err(Error::Lost("the grant has ended".into())),
-            Converted::Granted | Converted::Unspecified => {
-                if let Some(grant) = answer.grant.filter(|grant| grant.token != self.held.token()) {
-                    (self.held, self.asked, self.following) = self.place.hold(grant);
-                }
-                Ok(true)
-            }
+        let response = tokio::select! {
+            response = self.session().client().call(Repeat::Harmless, request, ask) => response?,
+            error = self.lost() => return Err(error),
+        };
+        self.unconfirmed = None;
+
+        let outcome = response.outcome();
+        if outcome == Converted::NotCurrent {
+            self.held.end("the grant has ended");
+        } else if let Some(grant) = response.grant {
+            self.held = self.acquisition.accept(grant.token, grant.guard)?;
         }
+        self.check().map(|()| outcome != Converted::Busy)
     }
 
     /// Runs `work` and then releases the lock, like [`Lock::run`] after the lock was acquired.
@@ -371,56 +376,17 @@ impl Locked {
         F: FnOnce(Held) -> A,
         A: Future<Output = T>,
     {
-        let done = self.held.through(work(self.held.clone())).await?;
+        let done = self.held.through(|| work(self.held.clone())).await;
         // The work is done even if no member answers. The lock is then released in the background.
         let _ = self.release().await;
-        Ok(done)
+        done
     }
 
     /// Releases this grant, and never a later one. The next waiter is granted the lock in the same
     /// revision. If this fails or its future is dropped, releasing continues in the background for
     /// as long as the session lasts.
-    pub async fn release(mut self) -> Result<(), Error> {
-        self.following.0.abort();
-        let release = ReleaseLockRequest {
-            name: self.place.name.clone(),
-            token: self.held.token(),
-            session_id: self.place.session.id(),
-            owner_id: self.place.owner.clone(),
-        };
-        let ask = |channel, request| async move { locks(channel).release(request).await };
-        self.place.session.client().call(Repeat::Harmless, release, ask).await?;
-        self.place.left = true;
-        if self.place.own {
-            // If this fails, the session expires by itself.
-            let _ = self.place.session.close().await;
-        }
-        Ok(())
-    }
-}
-
-/// Follows the grant until it has ended.
-async fn follow(
-    mut feed: Feed<FollowLockRequest, LockEvent>,
-    taken: watch::Sender<Option<String>>,
-    asking: watch::Sender<Option<ReleaseRequested>>,
-) {
-    loop {
-        match feed.next().await {
-            Ok(LockEvent { event: Some(Event::ReleaseRequested(request)), .. }) => {
-                asking.send_replace(Some(request));
-            }
-            Ok(LockEvent { event: Some(Event::Ended(ended)), .. }) => {
-                let by = if ended.by.is_empty() { String::new() } else { format!(" by {}", ended.by) };
-                let why = if ended.reason.is_empty() { String::new() } else { format!(": {}", ended.reason) };
-                let how = ended.how().as_str_name().to_lowercase();
-                taken.send_replace(Some(format!("the lock was {how}{by}{why}")));
-                return;
-            }
-            Ok(_) => {}
-            // The server has nothing to follow. The session's own clock decides from here on.
-            Err(_) => return,
-        }
+    pub async fn release(self) -> Result<(), Error> {
+        self.acquisition.end().await
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use futures::future::{MapOk, TryFutureExt};
 use parking_lot::RwLock;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_proto::etcdserverpb::AuthenticateRequest;
@@ -11,6 +12,8 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request};
 use tonic::{Code, Status};
+
+use crate::error::translate_error_page;
 
 /// Metadata with the token, as etcd's clients name it. HTTP/2 sends a repeated value in one byte, but
 /// not that of `authorization`.
@@ -28,8 +31,6 @@ pub(crate) struct Login {
     token: RwLock<Option<HeaderValue>>,
     /// This user has a token, or authentication was disabled when it asked for one.
     was_settled: AtomicBool,
-    /// Held during a login, so that calls that fail together log in once.
-    turn: tokio::sync::Mutex<()>,
 }
 
 impl Login {
@@ -64,11 +65,14 @@ impl Login {
 pub struct Channel {
     inner: tonic::transport::Channel,
     login: Arc<Login>,
+    /// Held during a login, so that calls that fail together log in once. Each connection has its
+    /// own, so that a frozen member does not block logins at the others.
+    logging_in: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Channel {
     pub(crate) fn new(inner: tonic::transport::Channel, login: Arc<Login>) -> Channel {
-        Channel { inner, login }
+        Channel { inner, login, logging_in: Arc::default() }
     }
 
     /// Logs in before a user's first call. Otherwise a client certificate could decide as whom the
@@ -83,13 +87,14 @@ impl Channel {
     /// Logs in at this member. `before` is the token that was refused. If another call has replaced
     /// it meanwhile, nothing is left to do.
     pub(crate) async fn log_in(&self, before: Option<HeaderValue>) -> Result<(), Status> {
-        let _turn = self.login.turn.lock().await;
+        let _turn = self.logging_in.lock().await;
         if self.login.token() != before {
             return Ok(());
         }
         let Some((name, password)) = self.login.user.read().clone() else { return Ok(()) };
         let login = AuthenticateRequest { name, password };
-        let token = match AuthClient::new(self.inner.clone()).authenticate(login).await {
+        let anonymous = Channel::new(self.inner.clone(), Arc::default());
+        let token = match AuthClient::new(anonymous).authenticate(login).await {
             Ok(answer) => HeaderValue::try_from(answer.into_inner().token)
                 .map_err(|_| Status::internal("the member's token is no text"))?,
             // Authentication was disabled, so calls need no token.
@@ -113,7 +118,7 @@ impl Channel {
 impl Service<Request<Body>> for Channel {
     type Response = <tonic::transport::Channel as Service<Request<Body>>>::Response;
     type Error = <tonic::transport::Channel as Service<Request<Body>>>::Error;
-    type Future = <tonic::transport::Channel as Service<Request<Body>>>::Future;
+    type Future = MapOk<tonic::transport::channel::ResponseFuture, fn(Self::Response) -> Self::Response>;
 
     fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Service::poll_ready(&mut self.inner, task)
@@ -123,6 +128,6 @@ impl Service<Request<Body>> for Channel {
         if let Some(token) = self.login.token() {
             request.headers_mut().insert(TOKEN, token);
         }
-        self.inner.call(request)
+        self.inner.call(request).map_ok(translate_error_page)
     }
 }

@@ -1,15 +1,17 @@
 //! Observes an election: reports every term and every vacancy once and in order, across any number
-//! of broken connections.
+//! of broken connections. After a restore it starts again from the current state.
 
 use tenure_proto::tenure::v1::election_event::Event;
-use tenure_proto::tenure::v1::{ElectionEvent, ElectionObserveRequest};
+use tenure_proto::tenure::v1::election_term::End;
+use tenure_proto::tenure::v1::{ElectionEvent, ElectionHistoryRequest, ElectionObserveRequest};
 
 use crate::client::Client;
 use crate::election::elections;
 use crate::error::Error;
-use crate::feed::Feed;
+use crate::feed::{Feed, HEARTBEAT};
 
-/// A stream of an election's events.
+/// A stream of an election's events. If the cluster is restored from a backup, it continues with
+/// the current term or vacancy, whose epoch may be smaller than earlier ones.
 ///
 /// ```no_run
 /// use tenure_client::ElectionNews;
@@ -29,6 +31,11 @@ pub struct Observer {
     /// The latest event that was reported. After a reconnect the server repeats some events; those
     /// up to this one are skipped.
     told: Told,
+    /// Upper bound of the token of that event's term: the token itself, or the event's revision.
+    token_max: i64,
+    /// The stream was reopened, and the history has not been compared yet.
+    unverified: bool,
+    client: Client,
 }
 
 /// The position of an event in an election's history. Events are reported in this order.
@@ -42,26 +49,73 @@ struct Told {
 impl Observer {
     pub(crate) fn new(client: Client, name: &str, from_epoch: i64) -> Observer {
         let request = ElectionObserveRequest { name: name.to_owned(), from_epoch };
-        let feed = Feed::new(client, request, |channel, request| {
+        let feed = Feed::new(client.clone(), request, |channel, request| {
             Box::pin(async move { elections(channel).observe(request).await })
         });
-        Observer { feed, told: Told::default() }
+        Observer {
+            feed: feed.with_heartbeat(HEARTBEAT),
+            told: Told::default(),
+            token_max: 0,
+            unverified: false,
+            client,
+        }
     }
 
     /// Returns the next event. While no member can be reached, keeps trying without a time limit.
     /// Cancel-safe: no event is lost if the future is dropped.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
-            match self.feed.next().await?.event {
-                Some(event) if self.is_news(&event) => return Ok(event),
-                _ => {}
+            if self.unverified {
+                self.verify().await?;
+            }
+
+            let Some(message) = self.feed.step().await? else {
+                self.unverified = self.told.epoch > 0;
+                continue;
+            };
+            let revision = message.header.map_or(i64::MAX, |header| header.revision);
+            if let Some(event) = message.event.filter(|event| self.is_news(event, revision)) {
+                return Ok(event);
             }
         }
     }
 
+    /// Starts again from the current state if the election's history has been taken back.
+    async fn verify(&mut self) -> Result<(), Error> {
+        match self.history_continues().await {
+            Ok(true) => {}
+            Ok(false) => {
+                tracing::warn!(
+                    election = self.feed.question.name,
+                    "the election was restored; observing it anew"
+                );
+                self.told = Told::default();
+                self.feed.question.from_epoch = 0;
+                self.feed.restart();
+            }
+            Err(error) if error.is_transient() => self.feed.restart(),
+            Err(error) => return Err(error),
+        }
+        self.unverified = false;
+        Ok(())
+    }
+
+    async fn history_continues(&mut self) -> Result<bool, Error> {
+        let name = self.feed.question.name.clone();
+        let request =
+            ElectionHistoryRequest { name: name.clone(), before_epoch: self.told.epoch + 1, limit: 1 };
+        let Some(term) = self.client.operate().election_history(request).await?.terms.pop() else {
+            // If there are later terms, the stream reports a gap.
+            return Ok(!self.client.election(name).history(1).await?.is_empty());
+        };
+
+        let is_revived = self.told.step > 1 && term.end() == End::Running;
+        Ok(term.epoch == self.told.epoch && term.token <= self.token_max && !is_revived)
+    }
+
     /// Returns whether the event is new, and records it. After a reconnect the server starts with
     /// the epoch that was reported last.
-    fn is_news(&mut self, event: &Event) -> bool {
+    fn is_news(&mut self, event: &Event, revision: i64) -> bool {
         let told = match event {
             Event::Started(term) => Told { epoch: term.epoch, step: 1 },
             Event::Ended(term) => Told { epoch: term.epoch, step: 2 },
@@ -75,7 +129,11 @@ impl Observer {
         let news = told > self.told;
         if news {
             self.told = told;
-            self.feed.question.from_epoch = told.epoch;
+            self.feed.question.from_epoch = told.epoch.max(1);
+            self.token_max = match event {
+                Event::Started(term) | Event::Ended(term) => term.token,
+                _ => revision,
+            };
         }
         news
     }

@@ -4,12 +4,16 @@
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
+use tenure_grpc::tenure_v1::revisions_client::RevisionsClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
 use tenure_proto::tenure::v1::*;
 
 use crate::client::{Client, Repeat};
+use crate::election::elections;
 use crate::error::Error;
 use crate::feed::Feed;
+use crate::lock::locks;
+use crate::registry::registry;
 
 /// Access to the calls for operators. All of them are idempotent, and are repeated until a member
 /// answers or the timeout passes.
@@ -73,6 +77,8 @@ calls! {
     list_sessions(SessionsClient.list: ListSessionsRequest) -> ListSessionsResponse;
     session(SessionsClient.get: GetSessionRequest) -> GetSessionResponse;
     kill_session(SessionsClient.kill: KillSessionRequest) -> KillSessionResponse;
+    /// Skips revisions, so that fencing tokens exceed those of another cluster.
+    raise_revision(RevisionsClient.raise: RaiseRevisionRequest) -> RaiseRevisionResponse;
 }
 
 impl Operate {
@@ -83,7 +89,7 @@ impl Operate {
     /// Watches locks: reports their current state, then each change.
     pub fn watch_locks(&self, request: WatchLocksRequest) -> Telling<WatchLocksRequest, WatchLocksResponse> {
         Telling(Feed::new(self.client.clone(), request, |channel, request| {
-            Box::pin(async move { LocksClient::new(channel).watch(request).await })
+            Box::pin(async move { locks(channel).watch(request).await })
         }))
     }
 
@@ -94,7 +100,7 @@ impl Operate {
         request: LockTokenFloorRequest,
     ) -> Telling<LockTokenFloorRequest, LockTokenFloorResponse> {
         Telling(Feed::new(self.client.clone(), request, |channel, request| {
-            Box::pin(async move { LocksClient::new(channel).token_floor(request).await })
+            Box::pin(async move { locks(channel).token_floor(request).await })
         }))
     }
 
@@ -104,14 +110,14 @@ impl Operate {
         request: WatchInstancesRequest,
     ) -> Telling<WatchInstancesRequest, WatchInstancesResponse> {
         Telling(Feed::new(self.client.clone(), request, |channel, request| {
-            Box::pin(async move { RegistryClient::new(channel).watch(request).await })
+            Box::pin(async move { registry(channel).watch(request).await })
         }))
     }
 
     /// Starts a planned switchover and reports its events. The last event has the outcome.
     pub fn transfer(&self, request: TransferRequest) -> Telling<TransferRequest, TransferEvent> {
         Telling(Feed::new(self.client.clone(), request, |channel, request| {
-            Box::pin(async move { ElectionsClient::new(channel).transfer(request).await })
+            Box::pin(async move { elections(channel).transfer(request).await })
         }))
     }
 }
@@ -125,5 +131,11 @@ impl<Q: Clone, T> Telling<Q, T> {
     /// limit.
     pub async fn next(&mut self) -> Result<T, Error> {
         self.0.next().await
+    }
+
+    /// Returns how often the stream was opened. When this increases, discard the state built from
+    /// earlier responses.
+    pub fn openings(&self) -> u64 {
+        self.0.openings
     }
 }

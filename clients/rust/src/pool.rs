@@ -4,10 +4,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
 use crate::address;
+use crate::clock::Moment;
 use crate::error::Error;
 use crate::login::{Channel, Login};
 use crate::options::Options;
@@ -15,28 +19,56 @@ use crate::options::Options;
 /// Number of unanswered TCP keepalive probes after which an idle connection counts as broken.
 const TCP_PROBES: u32 = 2;
 
+/// Returns new options if the certificate files have changed.
+type Reload = Box<dyn FnMut() -> Option<Options> + Send>;
+
 pub(crate) struct Pool {
     members: Vec<Member>,
     /// Increases with each change of member. Its remainder is the index of the current member.
     current: AtomicUsize,
     reached: AtomicBool,
+    login: Arc<Login>,
+    /// The runtime in which the client was created, which drives its connections.
+    runtime: tokio::runtime::Handle,
+    connect_timeout: Duration,
+    pub reload: Mutex<Option<Reload>>,
 }
 
 pub(crate) struct Member {
     pub address: String,
-    pub channel: Channel,
+    link: Mutex<Link>,
+    /// Number of times that streams were told to leave this member.
+    evictions: watch::Sender<u64>,
 }
 
-/// The value of `current` when a call was sent, which identifies the member.
+struct Link {
+    endpoint: Endpoint,
+    /// The connection for new calls, and the time of its creation.
+    connection: Option<(Channel, Moment)>,
+}
+
+/// The member that a call was sent to.
 #[derive(Clone, Copy)]
-pub(crate) struct Turn(usize);
+pub(crate) struct Turn {
+    number: usize,
+    evictions: u64,
+}
 
 impl Pool {
     pub fn new(addresses: &str, options: &Options, login: &Arc<Login>) -> Result<Pool, Error> {
+        // A list that spells out both schemes mixes them on purpose.
+        let has = |scheme| addresses.to_ascii_lowercase().contains(scheme);
+        if options.is_tls() && has("http://") && !has("https://") {
+            let advice = "use https://, or remove the TLS settings";
+            return Err(Error::Setup(format!(
+                "{addresses}: http:// is clear text, but TLS is configured; {advice}"
+            )));
+        }
+
         let mut members = Vec::new();
         for address in address::split(addresses) {
-            let channel = Channel::new(endpoint(address, options)?.connect_lazy(), login.clone());
-            members.push(Member { address: address.to_owned(), channel });
+            let link = Mutex::new(Link { endpoint: endpoint(address, options)?, connection: None });
+            members.push(Member { address: address.to_owned(), link, evictions: watch::Sender::new(0) });
         }
         if members.is_empty() {
             return Err(Error::Setup(
@@ -44,7 +76,15 @@ impl Pool {
             ));
         }
         let current = AtomicUsize::new(rand::random_range(0..members.len()));
-        Ok(Pool { members, current, reached: AtomicBool::new(false) })
+        Ok(Pool {
+            members,
+            current,
+            reached: AtomicBool::new(false),
+            login: login.clone(),
+            runtime: tokio::runtime::Handle::current(),
+            connect_timeout: options.connect_timeout,
+            reload: Mutex::new(None),
+        })
     }
 
     /// Records that a member has accepted a connection.
@@ -65,16 +105,76 @@ impl Pool {
         &self.members
     }
 
-    pub fn current(&self) -> (Turn, &Member) {
-        let turn = self.current.load(Ordering::Relaxed);
-        (Turn(turn), &self.members[turn % self.members.len()])
+    pub fn turn(&self) -> Turn {
+        let number = self.current.load(Ordering::Relaxed);
+        Turn { number, evictions: *self.members[number % self.len()].evictions.borrow() }
+    }
+
+    pub fn member(&self, turn: Turn) -> &Member {
+        &self.members[turn.number % self.len()]
+    }
+
+    /// Returns the connection for a new call to a member.
+    pub fn channel(&self, member: &Member) -> Channel {
+        if let Err(error) = self.reload_certificates() {
+            tracing::warn!(%error, "cannot use the changed certificate files; keeping the previous ones");
+        }
+
+        let Link { endpoint, connection } = &mut *member.link.lock();
+        let connect = || {
+            let _runtime = self.runtime.enter();
+            (Channel::new(endpoint.connect_lazy(), self.login.clone()), Moment::now())
+        };
+        connection.get_or_insert_with(connect).0.clone()
+    }
+
+    fn reload_certificates(&self) -> Result<(), Error> {
+        let mut reload = self.reload.lock();
+        let Some(options) = reload.as_mut().and_then(|reload| reload()) else { return Ok(()) };
+
+        for member in &self.members {
+            *member.link.lock() = Link { endpoint: endpoint(&member.address, &options)?, connection: None };
+        }
+        tracing::info!("certificates reloaded");
+        Ok(())
     }
 
     /// Makes later calls go to the next member, because this one failed. Several failures in the
     /// same turn count as one.
-    pub fn leave(&self, Turn(turn): Turn) {
-        let next = turn.wrapping_add(1);
-        let _ = self.current.compare_exchange(turn, next, Ordering::Relaxed, Ordering::Relaxed);
+    pub fn leave(&self, turn: Turn) {
+        let next = turn.number.wrapping_add(1);
+        let _ = self.current.compare_exchange(turn.number, next, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Like [`Pool::leave`], and also moves the member's streams and waiting calls.
+    pub fn abandon(&self, turn: Turn) {
+        self.leave(turn);
+        self.member(turn).evictions.send_if_modified(|evictions| {
+            let is_first = *evictions == turn.evictions;
+            *evictions += u64::from(is_first);
+            is_first
+        });
+    }
+
+    /// Waits until the member is abandoned.
+    pub async fn abandoned(&self, turn: Turn) {
+        let mut evictions = self.member(turn).evictions.subscribe();
+        // Cannot fail: the member owns the sender.
+        let _ = evictions.wait_for(|evictions| *evictions != turn.evictions).await;
+    }
+
+    /// Replaces a silent connection for later calls, unless it may still be connecting. Behind a
+    /// load balancer, only a new connection reaches another member.
+    pub fn reconnect(&self, turn: Turn) {
+        let connection = &mut self.member(turn).link.lock().connection;
+        connection.take_if(|(_, created)| Moment::now().since(*created) >= self.connect_timeout);
+    }
+
+    /// Closes each connection once its calls have ended.
+    pub fn disconnect(&self) {
+        for member in &self.members {
+            member.link.lock().connection = None;
+        }
     }
 }
 

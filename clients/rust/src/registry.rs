@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
 use tenure_proto::tenure::v1::heartbeat_result::Outcome as Beaten;
@@ -15,14 +16,14 @@ use tenure_proto::tenure::v1::{
     RegisterRequest, RegisterResponse, Registration, SetInstanceRequest,
 };
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::backoff::Backoff;
 use crate::check::{Check, CheckResult, CheckTimes};
 use crate::client::{Client, Repeat};
-use crate::clock::{Moment, sleep_until, unix_ms};
+use crate::clock::{Moment, sleep_until, unix_ms, whole_seconds};
 use crate::error::{Error, Fault};
+use crate::lifecycle::Resource;
 use crate::login::Channel;
 use crate::resolver::Resolver;
 
@@ -141,10 +142,10 @@ impl Instance {
         self
     }
 
-    /// Sets how long the instance counts as alive after a heartbeat, in whole seconds. The default
-    /// is the TTL of the service's policy.
+    /// Sets how long the instance counts as alive after a heartbeat, rounded up to whole seconds.
+    /// The default is the TTL of the service's policy.
     pub fn ttl(mut self, ttl: Duration) -> Instance {
-        self.registration.ttl_s = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
+        self.registration.ttl_s = whole_seconds(ttl).max(1);
         self
     }
 
@@ -206,23 +207,18 @@ impl Instance {
         let shared = Arc::new(Shared {
             desired: Mutex::new(desired),
             changed: Notify::new(),
-            replaced: watch::Sender::new(false),
+            stopped: watch::Sender::new(false),
+            client: self.client.clone(),
         });
-        let beating = beat(self.client.clone(), shared.clone(), ttl, sent);
-        let (check, checked) = (self.check, shared.clone());
-        let checking = async move {
-            match check {
-                Some(check) => check.run(|result| checked.set_health(result.health, result.note)).await,
-                None => std::future::pending().await,
-            }
-        };
-        let beating = tokio::spawn(async move {
-            tokio::select! {
-                () = beating => {}
-                () = checking => {}
-            }
-        });
-        Ok(Registered { client: self.client, shared, beating })
+        self.client.lifecycle().adopt(shared.clone()).await?;
+
+        // The check has its own task, so that one that blocks does not delay heartbeats.
+        shared.spawn(beat(self.client.clone(), shared.clone(), ttl, sent));
+        if let Some(check) = self.check {
+            let checked = shared.clone();
+            shared.spawn(check.run(move |result| checked.set_health(result.health, result.note)));
+        }
+        Ok(Registered { client: self.client, shared })
     }
 }
 
@@ -231,12 +227,11 @@ impl Instance {
 pub struct Registered {
     client: Client,
     shared: Arc<Shared>,
-    beating: JoinHandle<()>,
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        self.beating.abort();
+        self.shared.stopped.send_replace(true);
     }
 }
 
@@ -244,8 +239,9 @@ struct Shared {
     desired: Mutex<Desired>,
     /// Wakes the heartbeat task before the next heartbeat is due.
     changed: Notify,
-    /// Another process has taken the id.
-    replaced: watch::Sender<bool>,
+    /// Ends the heartbeats and checks.
+    stopped: watch::Sender<bool>,
+    client: Client,
 }
 
 /// The data that the registry should have about the instance.
@@ -288,27 +284,33 @@ impl Registered {
     /// call [`Registered::deregister`].
     pub async fn drain(&self, deadline: Duration) -> Result<(), Error> {
         let (service, id) = self.shared.desired.lock().identity();
-        let deadline_s = i64::try_from(deadline.as_secs()).unwrap_or(i64::MAX).max(1);
+        let deadline_s = whole_seconds(deadline).max(1);
         let drain = Drain { deadline_s, ..Drain::default() };
         Registry::new(self.client.clone()).drain(&service, &id, drain).await
     }
 
-    /// Waits until another process has taken the id. From then on this instance sends no
-    /// heartbeats.
+    /// Waits until another process has taken the id, or the client is closed. From then on this
+    /// instance sends no heartbeats.
     pub async fn replaced(&self) {
-        let mut replaced = self.shared.replaced.subscribe();
+        let mut stopped = self.shared.stopped.subscribe();
         // This cannot fail, as the sender lives as long as `self`.
-        let _ = replaced.wait_for(|replaced| *replaced).await;
+        let _ = stopped.wait_for(|stopped| *stopped).await;
     }
 
     /// Removes the instance from the registry at once.
     pub async fn deregister(self) -> Result<(), Error> {
-        self.beating.abort();
-        let (service, id) = self.shared.desired.lock().identity();
-        let incarnation = self.shared.desired.lock().registration.incarnation;
-        let ask = |channel, request| async move { registry(channel).deregister(request).await };
+        self.shared.clone().close().await
+    }
+}
+
+impl Resource for Shared {
+    fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
+        self.stopped.send_replace(true);
+
+        let (service, id) = self.desired.lock().identity();
+        let incarnation = self.desired.lock().registration.incarnation;
         let request = DeregisterRequest { service, id, incarnation };
-        self.client.call(Repeat::Harmless, request, ask).await.map(|_| ())
+        Box::pin(async move { self.client.operate().deregister(request).await.map(drop) })
     }
 }
 
@@ -359,9 +361,8 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
         }
         let desired = shared.desired.lock().clone();
         let now = Moment::now();
-        let heartbeat = desired.heartbeat();
         let answer =
-            client.once(ttl / 6, |channel| async move { registry(channel).beat(heartbeat).await }).await;
+            client.once(ttl / 6, |channel| async { registry(channel).beat(desired.heartbeat()).await }).await;
         let told = match answer {
             Ok((_, reply)) => reply.results.into_iter().next().unwrap_or_default(),
             Err(Fault::NotConnected(_) | Fault::NotDone(_) | Fault::Lost(_) | Fault::Answered(_)) => {
@@ -393,7 +394,21 @@ impl Shared {
     }
 
     fn replace(&self) {
-        self.replaced.send_replace(true);
+        let (service, id) = self.desired.lock().identity();
+        tracing::warn!(service, id, "the instance was deregistered or replaced");
+        self.stopped.send_replace(true);
+    }
+
+    /// Runs a task until the registration is stopped.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut stopped = self.stopped.subscribe();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stopped| *stopped) => {}
+                () = task => {}
+            }
+        });
     }
 }
 

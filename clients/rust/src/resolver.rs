@@ -18,7 +18,7 @@ use crate::balance::{Balance, Picked};
 use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
-use crate::feed::Feed;
+use crate::feed::{Feed, HEARTBEAT};
 use crate::registry::registry;
 
 /// The routable instances of a service, kept up to date.
@@ -69,7 +69,7 @@ impl Resolver {
         let seen: Arc<Vec<Instance>> = Arc::default();
         let nothing = Known { instances: seen.clone(), heard: Moment::now(), failed: None };
         let (tell, known) = watch::channel(nothing);
-        let watching = tokio::spawn(follow(feed, tell));
+        let watching = tokio::spawn(follow(feed.with_heartbeat(HEARTBEAT), tell));
         let mut resolver = Resolver { known, seen, balance: Balance::default(), watching };
         resolver.changed().await?;
         Ok(resolver)

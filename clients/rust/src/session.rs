@@ -8,21 +8,30 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
-use tenure_proto::tenure::v1::{CloseSessionRequest, OpenSessionRequest};
-use tokio::sync::watch;
+use tenure_proto::tenure::v1::{CloseSessionRequest, EndAcquisitionsRequest, OpenSessionRequest};
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
-use tonic::{Code, Request};
+use tonic::Code;
 
-use crate::backoff::Backoff;
 use crate::client::{Client, Repeat};
-use crate::clock::{Moment, sleep_until};
-use crate::deadline::{Deadline, Phase};
-use crate::error::{Error, Fault};
-use crate::lease::{self, Leases};
+use crate::clock::{Moment, seconds, sleep_until, whole_seconds};
+use crate::deadline::Deadline;
+use crate::error::Error;
+use crate::ledger::Ledger;
+use crate::lifecycle::{ConnectionState, Resource};
+use crate::login::Channel;
+use crate::{lease, nesting, renewal};
+
+/// Time that work has to return after its session was closed.
+const CLOSE_GRACE: Duration = Duration::from_secs(5);
+/// The server's limit of labels per session, lock or candidate.
+const LABELS_MAX: usize = 32;
 
 /// The state of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,23 +78,35 @@ pub struct Session {
 }
 
 struct Handle {
-    client: Client,
     life: Arc<Life>,
     renewal: JoinHandle<()>,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.renewal.abort();
+        // The task of a lost session ends by itself, after it has announced the loss.
+        if self.life.check().is_ok() {
+            self.renewal.abort();
+        }
     }
 }
 
 /// State shared by the handles and the renewal task.
-struct Life {
-    id: i64,
-    deadline: Mutex<Deadline>,
-    /// Set at most once and never cleared.
-    loss: watch::Sender<Option<Loss>>,
+pub(crate) struct Life {
+    pub id: i64,
+    pub client: Client,
+    /// The server has no Sessions service.
+    pub is_plain_lease: bool,
+    pub ledger: Mutex<Ledger>,
+    /// Starts the report stream.
+    pub needs_reports: Notify,
+    /// Has one receiver for each piece of user code that runs under a grant.
+    pub running: watch::Sender<()>,
+    /// Runs the releases of dropped grants, which may be dropped on any thread.
+    pub runtime: tokio::runtime::Handle,
+    /// Signals changes of the ledger.
+    changed: watch::Sender<()>,
+    closed_on_server: AtomicBool,
 }
 
 impl Session {
@@ -96,27 +117,52 @@ impl Session {
         ttl: Duration,
         labels: BTreeMap<String, String>,
     ) -> Result<Session, Error> {
-        let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
+        let ttl = whole_seconds(ttl).max(1);
         let client_key = format!("{:016x}{:016x}", lease::new_id(), lease::new_id());
-        let sent = Moment::now();
-        let ask = |channel, request| async move { SessionsClient::new(channel).open(request).await };
-        let opened = client.call(Repeat::Harmless, OpenSessionRequest { ttl, labels, client_key }, ask).await;
-        let (id, ttl_s) = match opened {
-            Ok(opened) => opened.session.map(|session| (session.id, session.ttl)).unwrap_or_default(),
-            Err(Error::Refused { code: Code::Unimplemented, .. }) => {
-                Leases::new(client.clone()).grant(ttl).await?
-            }
+        let request = OpenSessionRequest { ttl, labels: with_process_labels(labels), client_key };
+
+        // A repeated request renews the session, so the TTL counts from the last attempt.
+        let ask = |channel, request| async move {
+            let sent = Moment::now();
+            Ok(sessions(channel).open(request).await?.map(|response| (sent, response)))
+        };
+        let (sent, opened) = match client.call(Repeat::Harmless, request, ask).await {
+            Ok((sent, opened)) => (sent, Some(opened)),
+            Err(Error::Refused { code: Code::Unimplemented, .. }) => (Moment::now(), None),
             Err(error) => return Err(error),
         };
-        Ok(Session::adopt(client, id, ttl_s, sent))
+        let (id, ttl_s) = match &opened {
+            Some(opened) => {
+                opened.session.as_ref().map(|session| (session.id, session.ttl)).unwrap_or_default()
+            }
+            None => client.leases().grant(ttl).await?,
+        };
+
+        let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
+        let life = Arc::new(Life {
+            id,
+            client: client.clone(),
+            is_plain_lease: opened.is_none(),
+            ledger: Mutex::new(Ledger::new(
+                deadline,
+                opened.is_some_and(|opened| opened.tracks_acquisitions),
+            )),
+            needs_reports: Notify::new(),
+            running: watch::Sender::new(()),
+            runtime: tokio::runtime::Handle::current(),
+            changed: watch::Sender::new(()),
+            closed_on_server: AtomicBool::new(false),
+        });
+        client.lifecycle().adopt(life.clone()).await?;
+
+        tracing::debug!(session = format_args!("{id:x}"), ttl_s, "session opened");
+        client.lifecycle().announce(id, ConnectionState::Connected);
+        let renewal = tokio::spawn(renewal::maintain(life.clone()));
+        Ok(Session { handle: Arc::new(Handle { life, renewal }) })
     }
 
-    /// Creates a session for a lease that was requested at `sent` and has just been confirmed.
-    pub(crate) fn adopt(client: &Client, id: i64, ttl_s: i64, sent: Moment) -> Session {
-        let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
-        let life = Arc::new(Life { id, deadline: Mutex::new(deadline), loss: watch::Sender::new(None) });
-        let renewal = tokio::spawn(renew(client.clone(), life.clone()));
-        Session { handle: Arc::new(Handle { client: client.clone(), life, renewal }) }
+    pub(crate) fn life(&self) -> &Life {
+        &self.handle.life
     }
 
     /// Returns the session's id. It is a lease id, so keys can be attached to it.
@@ -125,7 +171,7 @@ impl Session {
     }
 
     pub fn client(&self) -> &Client {
-        &self.handle.client
+        &self.handle.life.client
     }
 
     /// Returns the state by this machine's clock, without sending a request. The result is correct
@@ -140,17 +186,48 @@ impl Session {
         let life = &self.handle.life;
         match life.state() {
             State::Lost(_) => Duration::ZERO,
-            State::Held | State::Doubtful => life.deadline.lock().stop_at().since(Moment::now()),
+            State::Held | State::Doubtful => life.deadline().stop_at().since(Moment::now()),
         }
     }
 
     /// Returns the time until the server may grant to others what the session holds. This is
     /// slightly longer than [`Session::remaining`].
     pub fn remaining_at_server(&self) -> Duration {
-        self.handle.life.deadline.lock().end_at().since(Moment::now())
+        self.handle.life.deadline().end_at().since(Moment::now())
     }
 
     /// Returns an error if the session is lost.
+    pub fn check(&self) -> Result<(), Error> {
+        self.life().check()
+    }
+
+    /// Waits until the session is lost, and returns the reason.
+    pub async fn lost(&self) -> Loss {
+        self.life().lost().await
+    }
+
+    /// Ends the session with everything that it holds. Others need not wait for the TTL, as they
+    /// would after a loss.
+    ///
+    /// All its grants are lost at once. Code that `run` has started under them has 5 s to return
+    /// and is then dropped; only after that are the grants released. Called from such code, this
+    /// returns at once and completes in the background. It does not wait for a
+    /// [`Locked`](crate::Locked) that the caller manages: stop that work first.
+    pub async fn close(&self) -> Result<(), Error> {
+        let closing = tokio::spawn(self.handle.life.clone().close());
+        if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
+            return Ok(());
+        }
+        closing.await.unwrap_or(Err(Error::Closed))
+    }
+}
+
+impl Life {
+    fn state(&self) -> State {
+        // The clock is read under the lock, so that no renewal revives a session seen as lost.
+        self.ledger.lock().state(Moment::now())
+    }
+
     pub fn check(&self) -> Result<(), Error> {
         match self.state() {
             State::Lost(loss) => Err(Error::Lost(loss.to_string())),
@@ -158,113 +235,99 @@ impl Session {
         }
     }
 
-    /// Waits until the session is lost, and returns the reason.
+    pub fn deadline(&self) -> Deadline {
+        self.ledger.lock().deadline
+    }
+
     pub async fn lost(&self) -> Loss {
-        let life = self.handle.life.clone();
-        let mut told = life.loss.subscribe();
+        let mut changes = self.changed.subscribe();
         loop {
-            if let State::Lost(loss) = life.state() {
+            if let State::Lost(loss) = self.state() {
                 return loss;
             }
-            let stop_at = life.deadline.lock().stop_at();
             tokio::select! {
-                _ = told.changed() => {}
-                () = sleep_until(stop_at) => {}
+                _ = changes.changed() => {}
+                () = sleep_until(self.deadline().stop_at()) => {}
             }
         }
     }
 
-    /// Ends the session at once, with everything that it holds. Others need not wait for the TTL,
-    /// as they would after a loss.
-    pub async fn close(&self) -> Result<(), Error> {
-        self.handle.renewal.abort();
-        self.handle.life.lose(Loss::Closed);
-        let close = CloseSessionRequest { session: self.id() };
-        let ask = |channel, request| async move { SessionsClient::new(channel).close(request).await };
-        match self.client().call(Repeat::Harmless, close, ask).await {
-            Ok(_) => Ok(()),
-            Err(Error::Refused { code: Code::Unimplemented, .. }) => {
-                Leases::new(self.client().clone()).revoke(self.id()).await
+    /// Changes the ledger and wakes the tasks that wait for it.
+    pub fn update<T>(&self, update: impl FnOnce(&mut Ledger) -> T) -> T {
+        let result = update(&mut self.ledger.lock());
+        self.changed.send_replace(());
+        result
+    }
+
+    /// Calls `attempt` now and after each update, until it returns a value.
+    pub async fn wait_for<T>(&self, mut attempt: impl FnMut(&mut Ledger) -> Option<T>) -> T {
+        let mut changes = self.changed.subscribe();
+        loop {
+            if let Some(value) = attempt(&mut self.ledger.lock()) {
+                return value;
             }
-            Err(error) => Err(error),
+            // Cannot fail: `self` owns the sender.
+            let _ = changes.changed().await;
         }
     }
 
     /// Records that the server has reported the session as gone.
-    pub(crate) fn ended(&self) {
-        self.handle.life.lose(Loss::Ended);
+    pub fn ended(&self, reason: &str) {
+        self.update(|ledger| ledger.lose(Loss::Ended, reason, Moment::now(), Duration::MAX));
+    }
+
+    pub fn is_closed_on_server(&self) -> bool {
+        self.closed_on_server.load(Ordering::Relaxed)
+    }
+
+    pub async fn end_acquisitions(&self, acquisition_ids: Vec<i64>) -> Result<(), Error> {
+        let request = EndAcquisitionsRequest { session: self.id, acquisition_ids };
+        let ask = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
+        self.client.call(Repeat::Harmless, request, ask).await.map(drop)
+    }
+
+    async fn close_on_server(&self) -> Result<(), Error> {
+        if self.is_closed_on_server() {
+            return Ok(());
+        }
+
+        // Work that blocks its thread, or whose future is not polled, cannot be dropped.
+        if tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_err() {
+            let text = format!("work under session {:x} has not stopped; the session will expire", self.id);
+            return Err(Error::refused(text));
+        }
+
+        if self.is_plain_lease {
+            self.client.leases().revoke(self.id).await?;
+        } else {
+            let ask = |channel, request| async move { sessions(channel).close(request).await };
+            self.client.call(Repeat::Harmless, CloseSessionRequest { session: self.id }, ask).await?;
+        }
+        self.closed_on_server.store(true, Ordering::Relaxed);
+        Ok(())
     }
 }
 
-impl Life {
-    fn state(&self) -> State {
-        if let Some(loss) = *self.loss.borrow() {
-            return State::Lost(loss);
-        }
-        let phase = self.deadline.lock().phase(Moment::now());
-        match phase {
-            Phase::Held => State::Held,
-            Phase::Doubtful => State::Doubtful,
-            Phase::Over => State::Lost(self.lose(Loss::NotRenewed)),
-        }
-    }
-
-    /// Marks the session as lost and returns the reason. The first reason is kept.
-    fn lose(&self, loss: Loss) -> Loss {
-        self.loss.send_if_modified(|lost| {
-            let first = lost.is_none();
-            lost.get_or_insert(loss);
-            first
+impl Resource for Life {
+    fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
+        self.update(|ledger| {
+            ledger.lose(Loss::Closed, &Loss::Closed.to_string(), Moment::now(), CLOSE_GRACE)
         });
-        self.loss.borrow().unwrap_or(loss)
+        Box::pin(async move { self.close_on_server().await })
     }
 }
 
-/// Renews the session until it is lost. An attempt without a response within a sixth of the TTL is
-/// repeated at the next member.
-async fn renew(client: Client, life: Arc<Life>) {
-    let mut backoff = Backoff::default();
-    loop {
-        let next = life.deadline.lock().beat_at(rand::random_range(0.0..1.0));
-        sleep_until(next).await;
-        // A session that was reported as lost must not be renewed, as it would come back to life.
-        if let State::Lost(_) = life.state() {
-            return;
-        }
-        let (bound, left) = {
-            let deadline = life.deadline.lock();
-            (deadline.attempt(), deadline.stop_at().since(Moment::now()))
-        };
-        let sent = Moment::now();
-        let bound = bound.min(left);
-        let beat = |channel| {
-            let mut request = Request::new(life.id);
-            request.set_timeout(bound);
-            lease::keep_alive(channel, request)
-        };
-        match client.once(bound, beat).await {
-            Ok((_, Some(ttl_s))) => {
-                // The confirmation may arrive after the deadline, for example if this process was
-                // suspended. It is then too late.
-                if let State::Lost(_) = life.state() {
-                    return;
-                }
-                life.deadline.lock().renew(seconds(ttl_s), sent, Moment::now());
-                backoff = Backoff::default();
-            }
-            Ok((_, None)) => {
-                life.lose(Loss::Ended);
-                return;
-            }
-            // Any error is retried, even an unexpected response. Only the deadline ends the
-            // session.
-            Err(Fault::NotConnected(_) | Fault::NotDone(_) | Fault::Lost(_) | Fault::Answered(_)) => {
-                tokio::time::sleep(backoff.pause().min(bound)).await;
-            }
+/// Adds the labels by which operators find this process, unless they are set or do not fit.
+pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    for (key, value) in [("host", host), ("pid", std::process::id().to_string())] {
+        if labels.len() < LABELS_MAX {
+            labels.entry(key.to_owned()).or_insert(value);
         }
     }
+    labels
 }
 
-fn seconds(count: i64) -> Duration {
-    Duration::from_secs(u64::try_from(count).unwrap_or_default())
+pub(crate) fn sessions(channel: Channel) -> SessionsClient<Channel> {
+    SessionsClient::new(channel).max_decoding_message_size(usize::MAX)
 }

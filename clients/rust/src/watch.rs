@@ -4,21 +4,25 @@
 
 use std::collections::VecDeque;
 use std::future::IntoFuture;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use tenure_grpc::etcdserverpb::watch_client::WatchClient;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
-use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use tenure_proto::mvccpb::Event;
 use tenure_recipes::Change;
+use tokio::sync::Notify;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::error::{Error, Fault};
+use crate::clock::Moment;
+use crate::error::Error;
 use crate::key::{self, end_of_prefix};
 use crate::pool::Turn;
 
@@ -87,6 +91,7 @@ impl IntoFuture for Watching {
                 ended: None,
                 backoff: Backoff::default(),
                 logins: 0,
+                progress: Progress::new(),
             };
             // A watch with a start revision misses nothing, however late its stream is opened.
             if watch.create.start_revision == 0 {
@@ -124,8 +129,44 @@ pub struct Watch {
     backoff: Backoff,
     /// Number of logins since the server last accepted the watch.
     logins: u32,
+    progress: Progress,
 }
 
+/// Progress requests of an idle watch. They keep proxies from closing it, and let it resume after a
+/// compaction. Older etcd versions may respond ahead of pending events, so a response is relied on
+/// only where the watch would otherwise fail.
+struct Progress {
+    /// Makes the stream send a request.
+    request: Arc<Notify>,
+    due: Moment,
+    /// The revision of the last response, if no event has followed it.
+    revision: i64,
+    /// That revision when the current stream was opened.
+    revision_at_open: i64,
+    /// Number of requests since the last event or progress.
+    unanswered: u32,
+}
+
+impl Progress {
+    fn new() -> Progress {
+        let due = Moment::now().after(PROGRESS_INTERVAL);
+        Progress { request: Arc::default(), due, revision: 0, revision_at_open: 0, unanswered: 0 }
+    }
+
+    /// Sends a request. Returns false if the stream should be reopened instead, because its member
+    /// may be frozen behind a proxy. The intervals grow, since silence can be normal: a server
+    /// ignores these requests until it has reached the start revision.
+    fn ask(&mut self) -> bool {
+        self.request.notify_one();
+        self.unanswered = self.unanswered.wrapping_add(1);
+        !matches!(self.unanswered, 5 | 15 | 40) && !self.unanswered.is_multiple_of(100)
+    }
+}
+
+/// Idle time after which a watch requests its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// The watch id of responses to progress requests.
+const PROGRESS_WATCH_ID: i64 = -1;
 /// Maximum number of logins for one opening of a watch.
 const LOGINS_MAX: u32 = 2;
 
@@ -160,43 +201,52 @@ impl Watch {
     }
 
     async fn hear(&mut self) {
-        let Some((turn, conversation)) = &mut self.conversation else {
-            if self.logins > 0
-                && let Err(error) = self.client.log_in().await
-            {
-                self.ended = Some(error);
-                return;
-            }
+        let Some(conversation) = &mut self.conversation else {
             match self.open().await {
                 Ok(conversation) => self.conversation = Some(conversation),
-                Err(Error::Unavailable(_) | Error::Unknown(_)) => {
-                    tokio::time::sleep(self.backoff.pause()).await;
-                }
+                Err(error) if error.is_transient() => tokio::time::sleep(self.backoff.pause()).await,
                 Err(error) => self.ended = Some(error),
             }
             return;
         };
-        let fault = match conversation.message().await {
-            Ok(Some(response)) => return self.take(response),
-            Ok(None) => Fault::Lost("the member ended the watch".into()),
-            Err(status) => Fault::of(&status),
-        };
-        match fault {
-            Fault::Answered(error) => self.ended = Some(error),
-            Fault::NotConnected(_) | Fault::NotDone(_) | Fault::Lost(_) => self.client.leave(*turn),
+
+        let received = self.client.receive(conversation, Moment(Duration::MAX));
+        let received = tokio::time::timeout(self.progress.due.since(Moment::now()), received).await;
+        self.progress.due = Moment::now().after(PROGRESS_INTERVAL);
+        match received {
+            Err(_) if self.progress.ask() => return,
+            Err(_) => self.client.pool().leave(conversation.0),
+            Ok(Ok(Some(response))) => return self.take(response),
+            Ok(Ok(None)) => {}
+            Ok(Err(error)) => self.ended = Some(error),
         }
-        // An incomplete revision is discarded, as the server sends it again.
-        self.gathered.clear();
+
         self.conversation = None;
+        if self.ended.is_none() {
+            tokio::time::sleep(self.backoff.pause()).await;
+        }
     }
 
-    async fn open(&self) -> Result<(Turn, Streaming<WatchResponse>), Error> {
+    async fn open(&mut self) -> Result<(Turn, Streaming<WatchResponse>), Error> {
+        if self.logins > 0 {
+            self.client.log_in().await?;
+        }
+
+        // An incomplete revision is discarded, as the server sends it again.
+        self.gathered.clear();
+        self.progress.revision_at_open = self.progress.revision;
+        self.progress.request = Arc::default();
+
         self.client
             .open(|channel| {
                 let create = RequestUnion::CreateRequest(self.create.clone());
                 let create = WatchRequest { request_union: Some(create) };
-                // The request stream must stay open, as its end would also end the responses.
-                let mut request = Request::new(stream::iter([create]).chain(stream::pending()));
+                let progress = stream::unfold(self.progress.request.clone(), |requested| async move {
+                    requested.notified().await;
+                    let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+                    Some((WatchRequest { request_union: Some(request) }, requested))
+                });
+                let mut request = Request::new(stream::iter([create]).chain(progress));
                 request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
                 let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
                 async move { client.watch(request).await }
@@ -210,6 +260,12 @@ impl Watch {
         let needs_login = self.client.may_log_in_after(&response.cancel_reason);
         if response.canceled && needs_login && self.logins < LOGINS_MAX {
             self.logins += 1;
+            self.conversation = None;
+            return;
+        }
+        let resume_at = self.progress.revision_at_open + 1;
+        if (1..=resume_at).contains(&response.compact_revision) && resume_at > self.create.start_revision {
+            self.create.start_revision = resume_at;
             self.conversation = None;
             return;
         }
@@ -230,6 +286,14 @@ impl Watch {
             return;
         }
         let (whole, progress) = (!response.fragment, response.events.is_empty());
+        self.progress.unanswered = 0;
+        if !progress {
+            (self.progress.revision, self.progress.revision_at_open) = (0, 0);
+        } else if response.watch_id == PROGRESS_WATCH_ID {
+            self.progress.revision = revision;
+            return;
+        }
+
         self.gathered.extend(response.events);
         if !whole {
             return;

@@ -30,7 +30,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("server/sim", &["tenured", "tenure-proto", "tenure-state", "tenure-disk", "tenure-data", "tokio"]),
-    ("clients/rust", &["tenure-proto", "tenure-grpc", "tenure-recipes", "tonic", "tokio"]),
+    ("clients/rust", &["tenure-proto", "tenure-grpc", "tenure-recipes", "tonic", "tokio", "tracing"]),
     (
         "clients/cli",
         &[

@@ -1,0 +1,105 @@
+//! The state of one grant, which its session updates and all its handles read.
+
+use tenure_proto::tenure::v1::acquisition::State;
+use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
+use tenure_proto::tenure::v1::revocation::Cause;
+use tenure_proto::tenure::v1::{Acquisition, Handover, Revocation};
+use tokio::sync::watch;
+
+use crate::clock::Moment;
+
+/// A lock, permits or a term. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct Grant(watch::Sender<Status>);
+
+#[derive(Default)]
+pub(crate) struct Status {
+    pub token: i64,
+    /// An upgrade was sent. A delayed copy may take effect at any time, so this is never cleared.
+    pub upgrade_sent: bool,
+    pub release_requested: Option<ReleaseRequested>,
+    pub handover: Option<Handover>,
+    /// Never cleared.
+    pub end: Option<End>,
+}
+
+#[derive(Clone)]
+pub(crate) struct End {
+    pub reason: String,
+    /// Time by which the work must have stopped.
+    pub limit: Moment,
+}
+
+impl Grant {
+    pub fn new(token: i64) -> Grant {
+        Grant(watch::Sender::new(Status { token, ..Status::default() }))
+    }
+
+    pub fn read<T>(&self, read: impl FnOnce(&Status) -> T) -> T {
+        read(&self.0.borrow())
+    }
+
+    pub fn update(&self, update: impl FnOnce(&mut Status)) {
+        self.0.send_modify(update);
+    }
+
+    /// Waits until `read` returns a value.
+    pub async fn wait_for<T>(&self, read: impl Fn(&Status) -> Option<T>) -> T {
+        let mut changes = self.0.subscribe();
+        loop {
+            if let Some(value) = self.read(&read) {
+                return value;
+            }
+            // Cannot fail: `self` is a sender.
+            let _ = changes.changed().await;
+        }
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.read(|status| status.end.is_some())
+    }
+
+    /// Ends the grant. The first reason and the earliest limit are kept.
+    pub fn end(&self, reason: &str, limit: Moment) {
+        self.update(|status| {
+            let end = status.end.get_or_insert_with(|| End { reason: reason.to_owned(), limit });
+            end.limit = end.limit.min(limit);
+        });
+    }
+
+    /// Applies the grant's entry in the report of `revision`. Ends the grant with `limit` unless
+    /// the report vouches for it.
+    pub fn verify(&self, revision: i64, entry: Option<&Acquisition>, limit: Moment) {
+        let (token, upgrade_sent) = self.read(|status| (status.token, status.upgrade_sent));
+        if token > revision {
+            return;
+        }
+
+        let is_ours = |listed: i64| listed == token || upgrade_sent && listed > token;
+        match entry {
+            Some(entry) if entry.state() == State::Granted && is_ours(entry.token) => self.update(|status| {
+                status.release_requested.clone_from(&entry.release_requested);
+                status.handover.clone_from(&entry.handover);
+            }),
+            Some(Acquisition { revocation: Some(revocation), .. }) => self.end(&describe(revocation), limit),
+            _ => self.end("the server ended the grant", limit),
+        }
+    }
+}
+
+fn describe(revocation: &Revocation) -> String {
+    let event = match revocation.cause() {
+        Cause::Broken => "the lock was broken",
+        Cause::Deposed => "the term ended: deposed",
+        Cause::Killed => "the session was killed",
+        Cause::Unspecified => "the grant was revoked",
+    };
+    attribute(event, &revocation.by, &revocation.reason)
+}
+
+/// Appends the operator's name and reason, where given, to the description of an event.
+pub(crate) fn attribute(event: &str, by: &str, reason: &str) -> String {
+    let by = if by.is_empty() { String::new() } else { format!(" by {by}") };
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    format!("{event}{by}{reason}")
+}

@@ -1,0 +1,265 @@
+//! The bookkeeping of one session: its deadline, its acquisitions and the server's latest report.
+//! Implements the rules of `docs/internals/holder-protocol.md` without I/O.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use tenure_proto::tenure::v1::{Acquisition, SessionReport};
+
+use crate::clock::Moment;
+use crate::deadline::{Deadline, Phase};
+use crate::error::Error;
+use crate::grant::Grant;
+use crate::session::{Loss, State};
+
+/// An acquisition id is `slot << SEQUENCE_BITS | sequence`.
+const SEQUENCE_BITS: u32 = 40;
+const SLOTS_MAX: i64 = 1 << 20;
+
+pub(crate) struct Ledger {
+    pub deadline: Deadline,
+    /// The cluster accepts acquisition ids.
+    pub tracks: bool,
+    /// Election names and candidate ids that are in use.
+    pub candidacies: HashSet<(String, String)>,
+    /// The greatest token or report revision received.
+    pub newest_revision: i64,
+    loss: Option<Loss>,
+    report: SessionReport,
+    /// Unfinished acquisitions. Untracked ones have an id too, but never send it.
+    live: HashMap<i64, Entry>,
+    /// The last id of each free slot.
+    finished: Vec<i64>,
+    slots: i64,
+}
+
+struct Entry {
+    tracked: bool,
+    grant: Option<Grant>,
+}
+
+/// A renewal that the server has confirmed.
+pub(crate) struct Renewal {
+    pub sent: Moment,
+    /// [`Ledger::newest_revision`] before the renewal was sent.
+    pub known_revision: i64,
+    pub ttl: Duration,
+    pub report: Option<SessionReport>,
+}
+
+impl Ledger {
+    pub fn new(deadline: Deadline, tracks: bool) -> Ledger {
+        Ledger {
+            deadline,
+            tracks,
+            candidacies: HashSet::new(),
+            newest_revision: 0,
+            loss: None,
+            report: SessionReport::default(),
+            live: HashMap::new(),
+            finished: Vec::new(),
+            slots: 0,
+        }
+    }
+
+    pub fn state(&self, now: Moment) -> State {
+        match (self.loss, self.deadline.phase(now)) {
+            (Some(loss), _) => State::Lost(loss),
+            (None, Phase::Over) => State::Lost(Loss::NotRenewed),
+            (None, Phase::Doubtful) => State::Doubtful,
+            (None, Phase::Held) => State::Held,
+        }
+    }
+
+    /// Marks the session as lost, unless it already is, and ends its grants. Their work has at most
+    /// `grace` to stop.
+    pub fn lose(&mut self, loss: Loss, reason: &str, now: Moment, grace: Duration) {
+        let reason = if let State::Lost(earlier) = self.state(now) {
+            earlier.to_string()
+        } else {
+            self.loss = Some(loss);
+            reason.to_owned()
+        };
+
+        let limit = self.deadline.limit().min(now.after(grace));
+        for grant in self.live.values().filter_map(|entry| entry.grant.as_ref()) {
+            grant.end(&reason, limit);
+        }
+    }
+
+    /// Applies a renewal: first its report, so that its TTL extends only valid grants.
+    pub fn renew(&mut self, renewal: Renewal, now: Moment) {
+        if let State::Lost(_) = self.state(now) {
+            return;
+        }
+
+        if let Some(report) = renewal.report {
+            if report.revision < renewal.known_revision {
+                return self.lose(Loss::Ended, "the cluster has lost history", now, Duration::MAX);
+            }
+            self.apply(report);
+        }
+        self.deadline.renew(renewal.ttl, renewal.sent, now);
+    }
+
+    /// Checks all tracked grants against a report, unless a later one is known.
+    pub fn apply(&mut self, report: SessionReport) {
+        if report.revision < self.report.revision {
+            return;
+        }
+        self.newest_revision = self.newest_revision.max(report.revision);
+        self.report = report;
+
+        for id in self.live.keys() {
+            self.verify(*id);
+        }
+    }
+
+    fn verify(&self, id: i64) {
+        if let Some(Entry { tracked: true, grant: Some(grant) }) = self.live.get(&id) {
+            grant.verify(self.report.revision, self.reported(id), self.deadline.limit());
+        }
+    }
+
+    pub fn report_revision(&self) -> i64 {
+        self.report.revision
+    }
+
+    /// Returns an acquisition's entry in the latest report.
+    pub fn reported(&self, id: i64) -> Option<&Acquisition> {
+        let entries = &self.report.acquisitions;
+        entries.binary_search_by_key(&id, |entry| entry.id).ok().map(|index| &entries[index])
+    }
+
+    /// Returns the ids in the latest report that are finished in this client.
+    pub fn leftovers(&self) -> impl Iterator<Item = i64> {
+        let ids = self.report.acquisitions.iter().map(|entry| entry.id);
+        ids.filter(|id| id >> SEQUENCE_BITS < self.slots && !self.live.contains_key(id))
+    }
+
+    /// Starts an acquisition and returns its id.
+    pub fn begin(&mut self) -> Result<i64, Error> {
+        let previous = match self.finished.pop() {
+            Some(id) => id,
+            None if self.slots == SLOTS_MAX => {
+                let text = format!("the session has {SLOTS_MAX} acquisitions, the maximum; open another one");
+                return Err(Error::refused(text));
+            }
+            None => {
+                self.slots += 1;
+                (self.slots - 1) << SEQUENCE_BITS
+            }
+        };
+
+        self.live.insert(previous + 1, Entry { tracked: self.tracks, grant: None });
+        Ok(previous + 1)
+    }
+
+    /// Records an acquisition's grant or its new token. Ends the grant if the latest report has
+    /// overtaken the response that carried it.
+    pub fn record(&mut self, id: i64, grant: &Grant) {
+        self.newest_revision = self.newest_revision.max(grant.read(|status| status.token));
+        if let Some(entry) = self.live.get_mut(&id) {
+            entry.grant = Some(grant.clone());
+        }
+        self.verify(id);
+    }
+
+    /// Frees an acquisition's slot.
+    pub fn finish(&mut self, id: i64) {
+        self.live.remove(&id);
+        if (id + 1) >> SEQUENCE_BITS == id >> SEQUENCE_BITS {
+            self.finished.push(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_proto::tenure::v1::acquisition::State::{self as Listed, Granted, Revoked, Waiting};
+
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(20);
+
+    fn at(seconds: u64) -> Moment {
+        Moment(Duration::from_secs(seconds))
+    }
+
+    /// Returns a session, opened at time 0, whose acquisition 1 has token 10.
+    fn holding() -> (Ledger, Grant) {
+        let mut ledger = Ledger::new(Deadline::confirmed(TTL, at(0), at(0)), true);
+        let grant = Grant::new(10);
+        let id = ledger.begin().unwrap();
+        ledger.record(id, &grant);
+        (ledger, grant)
+    }
+
+    fn report(revision: i64, entry: Option<(Listed, i64)>) -> SessionReport {
+        let entry = entry.map(|(state, token)| Acquisition {
+            id: 1,
+            state: state.into(),
+            token,
+            ..Default::default()
+        });
+        SessionReport { revision, acquisitions: entry.into_iter().collect() }
+    }
+
+    fn renewal(report: SessionReport) -> Renewal {
+        Renewal { sent: at(5), known_revision: 10, ttl: TTL, report: Some(report) }
+    }
+
+    #[test]
+    fn renewal_does_not_extend_an_invalid_grant() {
+        for entry in [None, Some((Revoked, 10)), Some((Waiting, 0)), Some((Granted, 11))] {
+            let (mut ledger, grant) = holding();
+            ledger.renew(renewal(report(12, entry)), at(5));
+            ledger.apply(report(13, entry));
+
+            assert_eq!(ledger.deadline.limit(), at(24));
+            assert_eq!(grant.read(|status| status.end.clone()).unwrap().limit, at(19), "{entry:?}");
+        }
+    }
+
+    #[test]
+    fn grant_survives_older_reports_and_its_own_upgrade() {
+        let (mut ledger, grant) = holding();
+        ledger.apply(report(9, None));
+        grant.update(|status| status.upgrade_sent = true);
+        ledger.apply(report(12, Some((Granted, 11))));
+        assert!(!grant.has_ended());
+    }
+
+    #[test]
+    fn grant_that_a_report_has_overtaken_is_invalid() {
+        let (mut ledger, _) = holding();
+        let id = ledger.begin().unwrap();
+        ledger.apply(report(12, None));
+        ledger.apply(report(9, None));
+
+        let late = Grant::new(11);
+        ledger.record(id, &late);
+        assert!(late.has_ended());
+    }
+
+    #[test]
+    fn session_is_lost_if_history_is_lost_or_a_renewal_is_late() {
+        for (revision, now, loss) in [(9, at(5), Loss::Ended), (12, at(19), Loss::NotRenewed)] {
+            let (mut ledger, _) = holding();
+            ledger.renew(renewal(report(revision, None)), now);
+            assert_eq!(ledger.state(now), State::Lost(loss));
+        }
+    }
+
+    #[test]
+    fn finished_ids_free_their_slot_and_count_as_leftovers() {
+        let (mut ledger, _) = holding();
+        ledger.apply(report(10, Some((Granted, 10))));
+        assert_eq!(ledger.begin(), Ok((1 << 40) + 1));
+        assert_eq!(ledger.leftovers().next(), None);
+
+        ledger.finish(1);
+        assert_eq!(ledger.begin(), Ok(2));
+        assert_eq!(ledger.leftovers().next(), Some(1));
+    }
+}

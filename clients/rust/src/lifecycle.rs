@@ -1,0 +1,137 @@
+//! The life of a client: the connection states of its sessions, and closing it with everything that
+//! it holds.
+
+use std::sync::{Arc, Weak};
+
+use futures::future::{BoxFuture, join_all};
+use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, watch};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::nesting;
+
+/// Number of connection events that are kept for a slow reader.
+const EVENTS_MAX: usize = 1_024;
+
+/// The state of a session's connection to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionState {
+    /// The session was opened, or is renewed again.
+    Connected,
+    /// A renewal has failed. Grants are still valid, but may be lost soon.
+    Suspended,
+    /// The session is lost, with all its grants.
+    Lost,
+}
+
+/// A change of a session's connection state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConnectionEvent {
+    pub session: i64,
+    pub state: ConnectionState,
+}
+
+/// A session or a registration, which [`Client::close`] ends.
+pub(crate) trait Resource: Send + Sync {
+    /// Stops its local activity at once. The future ends it on the server.
+    fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>>;
+}
+
+pub(crate) struct Lifecycle {
+    /// `None` once closing has begun.
+    resources: Mutex<Option<Vec<Weak<dyn Resource>>>>,
+    /// The result of closing, once it is complete.
+    closed: watch::Sender<Option<Result<(), Error>>>,
+    events: broadcast::Sender<ConnectionEvent>,
+}
+
+impl Lifecycle {
+    pub fn new() -> Lifecycle {
+        Lifecycle {
+            resources: Mutex::new(Some(Vec::new())),
+            closed: watch::Sender::new(None),
+            events: broadcast::Sender::new(EVENTS_MAX),
+        }
+    }
+
+    /// Makes [`Client::close`] end the resource. If closing has already begun, ends it and fails.
+    pub async fn adopt(&self, resource: Arc<dyn Resource>) -> Result<(), Error> {
+        if let Some(resources) = self.resources.lock().as_mut() {
+            if resources.len() == resources.capacity() {
+                resources.retain(|resource| resource.strong_count() > 0);
+                resources.reserve(resources.len());
+            }
+            resources.push(Arc::downgrade(&resource));
+            return Ok(());
+        }
+
+        // If this fails, the resource expires.
+        let _ = resource.close().await;
+        Err(Error::Closed)
+    }
+
+    /// Waits until the client is closed, and returns the result of closing.
+    pub async fn closed(&self) -> Result<(), Error> {
+        let mut closed = self.closed.subscribe();
+        let result = closed.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        result.unwrap_or(Ok(()))
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.closed.borrow().is_some()
+    }
+
+    pub fn announce(&self, session: i64, state: ConnectionState) {
+        // Fails only if nobody listens.
+        let _ = self.events.send(ConnectionEvent { session, state });
+    }
+}
+
+impl Client {
+    /// Streams the connection states of this client's sessions, from now until it is closed. A
+    /// reader that falls more than 1,024 events behind misses the oldest; it never delays a renewal.
+    pub fn connection_events(&self) -> BoxStream<'static, ConnectionEvent> {
+        let events = stream::unfold(self.lifecycle().events.subscribe(), |mut events| async move {
+            loop {
+                match events.recv().await {
+                    Ok(event) => return Some((event, events)),
+                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return None,
+                }
+            }
+        });
+
+        let client = self.clone();
+        events.take_until(async move { client.lifecycle().closed().await }).boxed()
+    }
+
+    /// Closes this client and all its clones: closes its sessions as [`Session::close`] does, and
+    /// deregisters its instances. Then all calls and streams fail with [`Error::Closed`]. After an
+    /// error the client is closed too, and what it held expires.
+    ///
+    /// Called from code that runs under one of its grants, this returns at once, and closing
+    /// completes after that code has returned.
+    ///
+    /// [`Session::close`]: crate::Session::close
+    pub async fn close(&self) -> Result<(), Error> {
+        let resources = self.lifecycle().resources.lock().take();
+        if let Some(resources) = resources {
+            let closing: Vec<_> = resources.iter().filter_map(Weak::upgrade).map(Resource::close).collect();
+            let client = self.clone();
+            tokio::spawn(async move {
+                let result = join_all(closing).await.into_iter().collect();
+                client.lifecycle().closed.send_replace(Some(result));
+                client.pool().disconnect();
+            });
+        }
+
+        let is_inside = nesting::enclosing()
+            .iter()
+            .any(|grant| std::ptr::eq(grant.session.client().lifecycle(), self.lifecycle()));
+        if is_inside { Ok(()) } else { self.lifecycle().closed().await }
+    }
+}

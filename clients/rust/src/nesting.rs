@@ -1,0 +1,108 @@
+//! Detects code that waits for a lock or a term while it runs under a grant that blocks it. The
+//! server's state decides, so nested shared locks and permits work whenever they can be granted.
+
+use std::time::Duration;
+
+use tenure_proto::tenure::v1::{InspectLockRequest, LockHolder, LockMode, LockSpec};
+use tonic::Code;
+
+use crate::acquisition::{Identity, Kind};
+use crate::error::Error;
+
+/// The [`Error::reason`] of a nested acquisition that would wait for its own caller.
+pub const DEADLOCK: &str = "DEADLOCK";
+
+/// Time between two checks of a nested acquisition that waits.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The server's limit of holders and waiters per response.
+const INSPECT_MAX: i64 = 1_000;
+
+tokio::task_local! {
+    static ENCLOSING: Vec<Identity>;
+}
+
+/// Returns the grants under which the calling code runs. Spawned tasks do not inherit them.
+pub(crate) fn enclosing() -> Vec<Identity> {
+    ENCLOSING.try_with(Vec::clone).unwrap_or_default()
+}
+
+/// Runs `work` with `grant` as one of its enclosing grants.
+pub(crate) fn scope<A: Future>(grant: Identity, work: A) -> impl Future<Output = A::Output> {
+    let mut grants = enclosing();
+    grants.push(grant);
+    ENCLOSING.scope(grants, work)
+}
+
+/// The holders that wait for the caller of an acquisition.
+pub(crate) struct Callers {
+    grants: Vec<Identity>,
+    sessions: Vec<i64>,
+}
+
+impl Callers {
+    /// Collects the given sessions and, for a wait without a time limit, the enclosing grants.
+    pub fn of(waiter: &Identity, sessions: &[i64], has_time_limit: bool) -> Callers {
+        let mut grants = if has_time_limit { Vec::new() } else { enclosing() };
+        grants.retain(|grant| grant.kind == waiter.kind && grant.name == waiter.name);
+        Callers { grants, sessions: sessions.to_vec() }
+    }
+
+    fn contains(&self, session: i64, owner: &str) -> bool {
+        self.sessions.contains(&session)
+            || self.grants.iter().any(|grant| grant.session.id() == session && grant.owner == owner)
+    }
+
+    /// Returns an error once `waiter` is found to wait for these callers, and otherwise never.
+    pub async fn deadlock(self, waiter: &Identity) -> Error {
+        while !self.grants.is_empty() || !self.sessions.is_empty() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+
+            match self.block(waiter).await {
+                Ok(Some(true)) => {
+                    let text = format!(
+                        "waiting for {} would deadlock: the caller already holds it, and it is not reentrant",
+                        waiter.name
+                    );
+                    return Error::Refused { code: Code::FailedPrecondition, reason: DEADLOCK.into(), text };
+                }
+                Err(error) if error.is_transient() => {}
+                Ok(None) => {}
+                Ok(Some(false)) | Err(_) => break,
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns whether the callers block `waiter`, or `None` if it is not in the queue yet.
+    async fn block(&self, waiter: &Identity) -> Result<Option<bool>, Error> {
+        let client = waiter.session.client();
+        if waiter.kind == Kind::Term {
+            let state = client.election(&waiter.name).leader().await?;
+            let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
+            return Ok(Some(leader.is_some_and(|leader| self.contains(leader.session_id, &leader.id))));
+        }
+
+        let request = InspectLockRequest { name: waiter.name.clone(), limit: INSPECT_MAX };
+        let mut state = client.operate().inspect_lock(request).await?;
+        state.holders.retain(|holder| self.contains(holder.session_id, &holder.owner_id));
+        match state.holders.first().map(LockHolder::mode) {
+            None => return Ok(Some(false)),
+            Some(LockMode::Exclusive) => return Ok(Some(true)),
+            Some(LockMode::Shared | LockMode::Permits) => {}
+        }
+
+        // Nobody overtakes, so a blocked waiter ahead blocks this one too.
+        let capacity = state.lock.map_or(0, |lock| lock.capacity);
+        let place = state.waiters.iter().position(|queued| queued.owner_id == waiter.owner);
+        Ok(place.map(|place| {
+            let mut wanted = state.waiters[..=place].iter().flat_map(|queued| &queued.locks);
+            wanted.any(|spec| spec.name == waiter.name && conflicts(spec, &state.holders, capacity))
+        }))
+    }
+}
+
+fn conflicts(wanted: &LockSpec, holders: &[LockHolder], capacity: u32) -> bool {
+    let used: u32 = holders.iter().map(|holder| holder.permits).sum();
+    holders.iter().any(|holder| holder.mode() != wanted.mode())
+        || wanted.mode() == LockMode::Permits && used + wanted.permits.max(1) > capacity
+}

@@ -1,0 +1,121 @@
+//! TLS settings from PEM files, which are read again when they change.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+
+use crate::client::Client;
+use crate::clock::Moment;
+use crate::error::Error;
+use crate::options::Options;
+
+/// Minimum time between two reads of the files.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The PEM files for TLS.
+#[derive(Clone, Debug, Default)]
+pub struct TlsFiles {
+    /// The CA certificates to trust. `None` trusts those of the system.
+    pub ca: Option<PathBuf>,
+    /// The client's certificate and private key, for mTLS.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+#[derive(PartialEq)]
+struct Contents {
+    ca: Option<String>,
+    identity: Option<(String, String)>,
+}
+
+impl TlsFiles {
+    /// Reads the files once and returns the settings for [`Options::tls`].
+    pub fn load(&self) -> Result<ClientTlsConfig, Error> {
+        Ok(self.contents()?.config())
+    }
+
+    fn contents(&self) -> Result<Contents, Error> {
+        let ca = self.ca.as_ref().map(|path| read(path, "CERTIFICATE")).transpose()?;
+        let identity = match &self.identity {
+            Some((cert, key)) => Some((read(cert, "CERTIFICATE")?, read(key, "PRIVATE KEY")?)),
+            None => None,
+        };
+        Ok(Contents { ca, identity })
+    }
+
+    /// Returns false if a file is missing, or is a pipe, which can be read only once.
+    fn are_regular(&self) -> bool {
+        let identity = self.identity.iter().flat_map(|(cert, key)| [cert, key]);
+        self.ca.iter().chain(identity).all(|path| path.is_file())
+    }
+}
+
+impl Contents {
+    fn config(&self) -> ClientTlsConfig {
+        let config = match &self.ca {
+            Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)),
+            None => ClientTlsConfig::new().with_enabled_roots(),
+        };
+        match &self.identity {
+            Some((cert, key)) => config.identity(Identity::from_pem(cert, key)),
+            None => config,
+        }
+    }
+}
+
+impl Client {
+    /// Creates a client that uses TLS with these files instead of [`Options::tls`]. Renewed files
+    /// apply to calls after at most a second. While they are incomplete, the previous ones stay in
+    /// use.
+    pub fn with_tls_files(endpoints: &str, options: Options, files: TlsFiles) -> Result<Client, Error> {
+        let mut contents = files.contents()?;
+        let options = Options { tls: Some(contents.config()), ..options };
+        let client = Client::with_options(endpoints, options.clone())?;
+
+        let mut read_at = Moment::now();
+        *client.pool().reload.lock() = Some(Box::new(move || {
+            if Moment::now().since(read_at) < RELOAD_INTERVAL {
+                return None;
+            }
+            read_at = Moment::now();
+
+            let current = files.are_regular().then(|| files.contents())?;
+            contents = current.ok().filter(|current| *current != contents)?;
+            Some(Options { tls: Some(contents.config()), ..options.clone() })
+        }));
+        Ok(client)
+    }
+}
+
+/// Reads a PEM file, which must have a section of this kind. Drops the byte-order mark that editors
+/// on Windows write, because it would hide the first section.
+fn read(path: &Path, kind: &str) -> Result<String, Error> {
+    let file = path.display();
+    let bytes = std::fs::read(path).map_err(|error| Error::Setup(format!("cannot read {file}: {error}")))?;
+    let text = String::from_utf8_lossy(&bytes);
+    if !text.contains(&format!("{kind}-----")) {
+        let text = format!("{file} has no {}; save it as PEM, in UTF-8", kind.to_lowercase());
+        return Err(Error::Setup(text));
+    }
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_saved_on_windows_are_read_and_others_explained() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read_as = |bytes: &[u8]| {
+            std::fs::write(file.path(), bytes).unwrap();
+            read(file.path(), "CERTIFICATE").map_err(|error| error.to_string())
+        };
+        const PEM: &str = "-----BEGIN CERTIFICATE-----\r\n";
+        assert_eq!(read_as(format!("\u{feff}{PEM}").as_bytes()).as_deref(), Ok(PEM));
+        let utf16: Vec<u8> = PEM.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for wrong in [utf16.as_slice(), b""] {
+            assert!(read_as(wrong).unwrap_err().ends_with("has no certificate; save it as PEM, in UTF-8"));
+        }
+    }
+}

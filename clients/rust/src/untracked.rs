@@ -1,0 +1,123 @@
+//! Grants in a cluster that does not accept acquisition ids yet. Renewals do not vouch for them, so
+//! each has its own stream, and anything unexpected on it counts as a loss.
+
+use tenure_proto::tenure::v1::campaign_event::ended::Reason;
+use tenure_proto::tenure::v1::campaign_event::{self, Elected};
+use tenure_proto::tenure::v1::{CampaignEvent, CampaignRequest, FollowLockRequest, lock_event};
+
+use crate::clock::{Moment, sleep_until};
+use crate::election::elections;
+use crate::error::Error;
+use crate::feed::{Feed, HEARTBEAT};
+use crate::grant::attribute;
+use crate::held::Held;
+use crate::lock::locks;
+use crate::session::{Loss, Session};
+
+const ENDED_UNSEEN: &str = "the grant ended while this client was disconnected";
+
+/// Follows a lock's grant until it has ended.
+pub(crate) async fn follow_lock(held: Held) {
+    use lock_event::Event;
+
+    let request = FollowLockRequest {
+        name: held.name().to_owned(),
+        session_id: held.session().id(),
+        owner_id: held.identity().owner.clone(),
+    };
+    let mut feed = Feed::new(held.session().client().clone(), request, |channel, request| {
+        Box::pin(async move { locks(channel).follow(request).await })
+    })
+    .with_heartbeat(HEARTBEAT);
+    let is_ours = |token| token == held.token() || held.grant().read(|status| status.upgrade_sent);
+
+    let reason = loop {
+        match feed.next().await.map(|message| message.event) {
+            Ok(Some(Event::ReleaseRequested(request))) => {
+                held.grant().update(|status| status.release_requested = Some(request));
+            }
+            Ok(Some(Event::Granted(grant))) if is_ours(grant.token) => {}
+            Ok(Some(Event::Progress(_)) | None) => {}
+            Ok(Some(Event::Ended(ended))) if ended.how() != lock_event::End::Nothing => {
+                let event = format!("the lock was {}", ended.how().as_str_name().to_lowercase());
+                break attribute(&event, &ended.by, &ended.reason);
+            }
+            Ok(Some(_)) => break ENDED_UNSEEN.to_owned(),
+            Err(error) => break format!("cannot follow the lock: {error}"),
+        }
+    };
+    held.end(&reason);
+}
+
+/// The event stream of a candidacy.
+pub(crate) struct Campaign {
+    session: Session,
+    feed: Feed<CampaignRequest, CampaignEvent>,
+}
+
+impl Campaign {
+    pub fn new(session: &Session, request: CampaignRequest) -> Campaign {
+        let feed = Feed::new(session.client().clone(), request, |channel, request| {
+            Box::pin(async move { elections(channel).campaign(request).await })
+        });
+        Campaign { session: session.clone(), feed: feed.with_heartbeat(HEARTBEAT) }
+    }
+
+    /// Waits for the election. Returns `None` at `give_up`, or if an unused term has ended.
+    pub async fn elected(&mut self, give_up: Moment) -> Result<Option<Elected>, Error> {
+        use campaign_event::Event;
+
+        // The first event is awaited even if the time is over.
+        let mut limit = give_up.max(Moment::now().after(self.session.client().options().request_timeout));
+        loop {
+            let message = tokio::select! {
+                message = self.feed.next() => message?,
+                () = sleep_until(limit) => return Ok(None),
+            };
+            limit = give_up;
+
+            match message.event {
+                Some(Event::Elected(elected)) => return Ok(Some(elected)),
+                Some(Event::Ended(ended)) if ended.reason() == Reason::TermEnded => return Ok(None),
+                Some(Event::Ended(ended)) => return Err(Error::Lost(self.record_end(&ended))),
+                _ => {}
+            }
+        }
+    }
+
+    /// Follows the term until it has ended.
+    pub async fn follow(mut self, held: Held) {
+        use campaign_event::Event;
+
+        let reason = loop {
+            match self.feed.next().await.map(|message| message.event) {
+                Ok(Some(Event::HandoverRequested(handover))) => {
+                    held.grant().update(|status| status.handover = Some(handover));
+                }
+                Ok(Some(Event::HandoverEnded(_))) => held.grant().update(|status| status.handover = None),
+                Ok(Some(Event::Elected(elected))) if elected.token == held.token() => {}
+                Ok(Some(Event::Progress(_)) | None) => {}
+                Ok(Some(Event::Ended(ended))) => break self.record_end(&ended),
+                Ok(Some(Event::Elected(_) | Event::Waiting(_))) => break ENDED_UNSEEN.to_owned(),
+                Err(error) => break format!("cannot follow the term: {error}"),
+            }
+        };
+        held.end(&reason);
+    }
+
+    /// Returns the reason for the candidacy's end, and marks the session as lost if it ended too.
+    fn record_end(&self, ended: &campaign_event::Ended) -> String {
+        match ended.reason() {
+            Reason::SessionLost => {
+                let reason = Loss::Ended.to_string();
+                self.session.life().ended(&reason);
+                reason
+            }
+            Reason::Withdrawn => "the candidate was withdrawn".to_owned(),
+            Reason::TermEnded | Reason::Unspecified => {
+                let event = format!("the term ended: {}", ended.end().as_str_name().to_lowercase());
+                attribute(&event, "", &ended.note)
+            }
+        }
+    }
+}
