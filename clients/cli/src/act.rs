@@ -7,22 +7,25 @@ use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::proto::tenure::v1::set_instance_response::Outcome as Set;
 use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_client::proto::tenure::v1::*;
+use tenure_client::whole_seconds;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::say;
+use crate::running::warn;
 use crate::{show, span, whoami};
 
 const BREAK: &str = "\
 Ends the grant of this token and no other, so that nobody breaks what he has not seen: `tenure show NAME` says the token. Its holder is
-told, and cannot write under its guard any more; if what it does is not guarded, make sure that it has stopped.
+told, and cannot write under its guard any more. The next holder waits until it has stopped or its TTL has passed; holders that
+use an older client are not waited for. If you know that it is dead, use --skip-delay, also in a second call.
 
 Examples:
   tenure break jobs/nightly --token 812 --reason 'the host is dead'";
 
 const TRANSFER: &str = "\
 Asks the leader to hand over; when it does, the old term ends and the new one begins in one revision. Without --force a leader that
-does not hand over in time stays.
+does not hand over in time stays. With --force it is deposed, and the successor waits until it has stopped or its TTL has passed.
 
 Examples:
   tenure transfer db/main --to n2
@@ -56,7 +59,7 @@ pub struct Break {
     /// Likewise, the one with this id
     #[arg(long, value_name = "ID", requires = "session")]
     owner: Option<String>,
-    /// Give the lock to the next at once, though it has a delay
+    /// Start the next holder at once, without waiting for this one to stop or for the lock delay
     #[arg(long)]
     skip_delay: bool,
     #[command(flatten)]
@@ -74,7 +77,9 @@ impl Break {
             session_id: self.session.unwrap_or_default(),
             owner_id: self.owner.unwrap_or_default(),
         };
-        match self.endpoints.client()?.operate().break_lock(request).await?.broken {
+        let response = self.endpoints.client()?.operate().break_lock(request).await?;
+        announce_wait(response.max_wait_s);
+        match response.broken {
             true => say("broken"),
             false => {
                 let text =
@@ -82,6 +87,14 @@ impl Break {
                 Err(Failure::failed(text))
             }
         }
+    }
+}
+
+/// Tells the operator how long successors may wait for a revoked holder.
+fn announce_wait(max_wait_s: i64) {
+    if max_wait_s > 0 {
+        let wait = span::left(max_wait_s);
+        warn(&format!("successors wait up to {wait} for the holder to stop, and then for any lock delay"));
     }
 }
 
@@ -99,6 +112,9 @@ pub struct Transfer {
     /// Depose a leader that has not handed over by then
     #[arg(long)]
     force: bool,
+    /// Start the successor at the deadline, without waiting for the deposed leader to stop or for the lock delay
+    #[arg(long, requires = "force")]
+    skip_delay: bool,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -108,13 +124,15 @@ impl Transfer {
         let client = self.endpoints.client()?;
         // The transfer ID must be unique for each switchover, so it combines this process with the
         // current leader's token.
-        let token = show::leading(&client, &self.name).await?.term.map_or(0, |term| term.token);
+        let ElectionTerm { token, leader, .. } =
+            show::leading(&client, &self.name).await?.term.unwrap_or_default();
         let request = TransferRequest {
             name: self.name.clone(),
             transfer_id: format!("{}:{}:{token}", whoami::host(), std::process::id()),
             to_candidate_id: self.to.clone(),
-            deadline_s: i64::try_from(self.deadline.as_secs()).unwrap_or(i64::MAX).max(1),
+            deadline_s: whole_seconds(self.deadline).max(1),
             force: self.force,
+            skip_delay: self.skip_delay,
             requested_by: whoami::operator(),
             ..TransferRequest::default()
         };
@@ -123,7 +141,16 @@ impl Transfer {
             let event = events.next().await?;
             match event.phase() {
                 Phase::Requested => say("asked the leader to hand over")?,
-                Phase::Vacant => say("the leader is gone; waiting for the successor")?,
+                Phase::Vacant => {
+                    say("the leader is gone; waiting for the successor")?;
+                    if let Some(leader) =
+                        leader.as_ref().filter(|leader| leader.acquisition_id != 0 && !self.skip_delay)
+                        && let Ok(found) =
+                            client.operate().session(GetSessionRequest { session: leader.session_id }).await
+                    {
+                        announce_wait(found.session.map_or(0, |session| session.ttl));
+                    }
+                }
                 Phase::Committed => return say(&format!("{} leads, epoch {}", self.to, event.epoch)),
                 Phase::Forced => {
                     return say(&format!(
@@ -202,7 +229,7 @@ pub struct Undrain {
 impl Drain {
     pub async fn run(self) -> Result<(), Failure> {
         let drain = tenure_client::proto::tenure::v1::Drain {
-            deadline_s: i64::try_from(self.deadline.as_secs()).unwrap_or(i64::MAX).max(1),
+            deadline_s: whole_seconds(self.deadline).max(1),
             reason: self.reason,
             ..Default::default()
         };
@@ -247,6 +274,9 @@ pub struct Kill {
     /// Told to those who follow what it held
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
+    /// Start successors at once, without waiting for the owner to stop or for lock delays
+    #[arg(long)]
+    skip_delay: bool,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -254,8 +284,11 @@ pub struct Kill {
 impl Kill {
     pub async fn run(self) -> Result<(), Failure> {
         let (session, reason) = (self.session, self.reason);
-        let request = KillSessionRequest { session, reason, by: whoami::operator() };
-        match self.endpoints.client()?.operate().kill_session(request).await?.killed {
+        let request =
+            KillSessionRequest { session, reason, by: whoami::operator(), skip_delay: self.skip_delay };
+        let response = self.endpoints.client()?.operate().kill_session(request).await?;
+        announce_wait(response.max_wait_s);
+        match response.killed {
             true => say("killed"),
             false => Err(Failure::failed(format!("there is no session {session:x}"))),
         }

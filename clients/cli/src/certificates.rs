@@ -1,9 +1,9 @@
 //! TLS to the members: the authorities to trust, and the certificate to present.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
-use tenure_client::{Certificate, ClientTlsConfig, Identity};
+use tenure_client::{ClientTlsConfig, TlsFiles};
 
 use crate::failure::Failure;
 
@@ -33,18 +33,11 @@ impl Certificates {
 
     /// Reads the files and returns the settings for TLS.
     pub fn settings(&self) -> Result<ClientTlsConfig, Failure> {
-        let settings = match &self.cacert {
-            Some(path) => {
-                ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(path, "CERTIFICATE")?))
-            }
-            None => ClientTlsConfig::new().with_enabled_roots(),
-        };
-        Ok(match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => {
-                settings.identity(Identity::from_pem(read(cert, "CERTIFICATE")?, read(key, "PRIVATE KEY")?))
-            }
-            _ => settings,
-        })
+        Ok(self.files().load()?)
+    }
+
+    pub fn files(&self) -> TlsFiles {
+        TlsFiles { ca: self.cacert.clone(), identity: self.cert.clone().zip(self.key.clone()) }
     }
 
     /// Returns the environment variables that give a command the same files.
@@ -55,39 +48,5 @@ impl Certificates {
             let path = std::path::absolute(path.as_ref()?).ok()?;
             Some((name, path.to_str()?.to_owned()))
         })
-    }
-}
-
-/// Reads a PEM file, which must have a section of this kind. Drops the byte-order mark that editors
-/// on Windows write, because it would hide the first section.
-fn read(path: &Path, kind: &str) -> Result<String, Failure> {
-    let file = path.display();
-    let bytes =
-        std::fs::read(path).map_err(|error| Failure::failed(format!("cannot read {file}: {error}")))?;
-    let text = String::from_utf8_lossy(&bytes);
-    if !text.contains(&format!("{kind}-----")) {
-        let text = format!("{file} has no {}; save it as PEM, in UTF-8", kind.to_lowercase());
-        return Err(Failure::failed(text));
-    }
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_saved_on_windows_are_read_and_others_explained() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let read_as = |bytes: &[u8]| {
-            std::fs::write(file.path(), bytes).unwrap();
-            read(file.path(), "CERTIFICATE").map_err(|failure| failure.to_string())
-        };
-        const PEM: &str = "-----BEGIN CERTIFICATE-----\r\n";
-        assert_eq!(read_as(format!("\u{feff}{PEM}").as_bytes()).as_deref(), Ok(PEM));
-        let utf16: Vec<u8> = PEM.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for wrong in [utf16.as_slice(), b""] {
-            assert!(read_as(wrong).unwrap_err().ends_with("has no certificate; save it as PEM, in UTF-8"));
-        }
     }
 }

@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::Term;
+use tenure_client::{Held, Term};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::lock::{close, open};
-use crate::running::{Running, Stop, Work, environment, warn};
+use crate::lock::{close, not_granted, open};
+use crate::running::{Running, Work, environment, lost, outer_sessions, warn};
 use crate::signals::{self, Signals};
 use crate::{span, whoami};
 
@@ -19,9 +19,9 @@ Stands for election, and runs the command once it leads. The command finds in it
 TENURE_EPOCH. It gets SIGTERM when the lead is lost, or when an operator wants another to lead (`tenure transfer`); the lead is
 handed over when it has ended.
 
-Exit codes: the command's own; 75 a signal came before it was elected; 76 the lead was lost while the command ran; 77 no member answered,
-there was no leader of the cluster, or it refused; 126, 127 the command cannot be run, or is not there. With 75, 77, 126 and 127 it was
-not run.
+Exit codes: the command's own; 75 --wait passed or a signal came before it was elected;
+76 the lead was lost while the command ran; 77 no member answered, there was no leader of the cluster, or it refused;
+126, 127 the command cannot be run, or is not there. With 75, 77, 126 and 127 it was not run.
 
 Examples:
   tenure elect db/main --value 10.0.0.1:5432 -- ./serve.sh
@@ -41,6 +41,9 @@ pub struct Elect {
     /// Greater is preferred
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
+    /// Maximum time to wait for the election [default: unlimited]
+    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    wait: Option<Duration>,
     /// TTL of the session: others wait this long if this machine dies
     #[arg(long, value_name = "SPAN", default_value = "15s", value_parser = span::ttl)]
     ttl: Duration,
@@ -68,13 +71,14 @@ impl Elect {
         let labels = whoami::labels(&self.command);
         let session = open(&client, self.ttl, labels.clone(), &self.name).await?;
         let id = self.id.clone().unwrap_or_else(whoami::host);
-        let candidate = client.election(&self.name).candidate(id).session(&session);
+        let candidate =
+            client.election(&self.name).candidate(id).session(&session).nested_in(outer_sessions());
         let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
         warn(&format!("standing for {}; `tenure why {}` says who leads", self.name, self.name));
         let progress = Progress::default();
         let ended = {
-            let campaign = candidate.run(|term| async {
+            let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
                 progress.elected.set(true);
                 progress.ended.set(Some(self.lead(term).await));
             });
@@ -100,15 +104,12 @@ impl Elect {
         };
         close(&session).await;
         match (progress.ended.take(), ended) {
-            (Some(code), Ok(())) => code,
-            // The command has ended; only the resignation failed.
-            (Some(code), Err(error)) => {
-                warn(&format!("the lead is free when its session runs out: {error}"));
-                code
-            }
+            (Some(code), _) => code,
             (None, Err(error)) if progress.elected.get() => Err(Failure::lost(error)),
-            (None, Err(error)) => Err(Failure::from(error).before_command()),
-            (None, Ok(())) => Err(Failure::lost("the lead ended before the command did")),
+            (None, Err(error)) => Err(not_granted(error, self.wait.is_some())),
+            (None, Ok(_)) => {
+                Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
+            }
         }
     }
 
@@ -119,17 +120,10 @@ impl Elect {
         let running = Running::start(Work {
             command: self.command.clone(),
             environment,
-            session: Some(term.session().clone()),
+            held: Some(Held::clone(&term)),
             keep_background: self.keep_background,
         })?;
-        let stop = async {
-            tokio::select! {
-                why = term.lost() => Stop::lost(&term, &why),
-                handover = term.handover() => {
-                    Stop::Asked(format!("{} is to take over", handover.to_candidate_id))
-                }
-            }
-        };
-        running.end(stop).await
+        let request = async { format!("{} is to take over", term.handover().await.to_candidate_id) };
+        running.end(lost(&term), request).await
     }
 }

@@ -59,7 +59,10 @@ impl Endpoints {
 
     /// Returns a client for other members of the same cluster.
     pub fn client_of(&self, addresses: &str) -> Result<Client, Failure> {
-        self.login.of(Client::with_options(addresses, self.options(addresses)?)?)
+        self.login.of(match self.needs_tls(addresses)? {
+            true => Client::with_tls_files(addresses, self.timeouts(), self.certificates.files())?,
+            false => Client::with_options(addresses, self.timeouts())?,
+        })
     }
 
     /// Returns the client with the user that --user names.
@@ -69,13 +72,26 @@ impl Endpoints {
 
     /// Returns the client options for members with these addresses.
     pub fn options(&self, addresses: &str) -> Result<Options, Failure> {
-        let needs_tls = self.certificates.are_given() || addresses.contains("https://");
-        Ok(Options {
+        let tls = self.needs_tls(addresses)?.then(|| self.certificates.settings()).transpose()?;
+        Ok(Options { tls, ..self.timeouts() })
+    }
+
+    fn needs_tls(&self, addresses: &str) -> Result<bool, Failure> {
+        if self.certificates.are_given() && addresses.to_ascii_lowercase().contains("http://") {
+            let advice = "use https://, or remove --cacert and --cert";
+            return Err(Failure::failed(format!(
+                "{addresses}: http:// is clear text, but TLS is configured; {advice}"
+            )));
+        }
+        Ok(self.certificates.are_given() || addresses.contains("https://"))
+    }
+
+    fn timeouts(&self) -> Options {
+        Options {
             connect_timeout: Duration::from_secs(self.dial_timeout.max(1)),
             first_contact_timeout: FIRST_CONTACT_MAX,
-            tls: needs_tls.then(|| self.certificates.settings()).transpose()?,
             ..Options::default()
-        })
+        }
     }
 
     /// Returns the environment variables by which a command finds the same members.

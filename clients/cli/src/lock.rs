@@ -6,18 +6,21 @@ use std::time::Duration;
 
 use clap::Args;
 use rustix::process::Signal;
-use tenure_client::{Client, Lock, Locked, Session};
+use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, State};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::onlooker;
-use crate::running::{Running, Stop, Work, environment, warn};
+use crate::running::{Running, Work, environment, lost, outer_sessions, warn};
 use crate::{signals, span, whoami};
 
 const EXAMPLES: &str = "\
 The command finds in its environment: TENURE_TOKEN (the fencing token: later holders have greater ones), TENURE_GUARD (for `tenure put
 --guard` and the metadata tenure-guard), TENURE_SESSION, TENURE_NAME, TENURE_ENDPOINTS. When the lock is lost the command gets SIGTERM
 a little before others may have it, and is killed before they do, with all that it started. So it is when this program dies.
+
+Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller fails with 77, or with 75 if it has
+--wait. It knows its callers from TENURE_OUTER_SESSIONS; unset that for a background process that is meant to wait.
 
 What the command leaves in the background is stopped when it has ended, but for a moment to finish; see --keep-background.
 
@@ -109,7 +112,7 @@ impl Waiting {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
         let session = open(&client, self.ttl, labels.clone(), name).await?;
-        let mut lock = kind(client.lock(name)).session(&session);
+        let mut lock = kind(client.lock(name)).session(&session).nested_in(outer_sessions());
         for (key, value) in labels {
             lock = lock.label(key, value);
         }
@@ -145,7 +148,8 @@ impl Waiting {
                 never = onlooker::look_on(client, name, session) => match never {},
             }
         });
-        let locked = locked.await?.map_err(|signal| interrupted(signal, name))??;
+        let locked = locked.await?.map_err(|signal| interrupted(signal, name))?;
+        let locked = locked.map_err(|error| not_granted(error, self.r#try || self.wait.is_some()))?;
         locked.ok_or_else(|| {
             Failure::not_acquired(format!("{name} is held by others; `tenure why {name}` says by whom"))
         })
@@ -155,23 +159,18 @@ impl Waiting {
         let running = Running::start(Work {
             command: self.command.clone(),
             environment: environment(&locked, &self.endpoints),
-            session: Some(locked.session().clone()),
+            held: Some(locked.held()),
             keep_background: self.keep_background,
         })?;
-        let stop = async {
-            tokio::select! {
-                why = locked.lost() => Stop::lost(&locked, &why),
-                request = locked.release_requested() => {
-                    Stop::Asked(format!("{} asks to let go: {}", request.by, request.reason))
-                }
-            }
+        let request = async {
+            let request = locked.release_requested().await;
+            format!("{} asks to let go: {}", request.by, request.reason)
         };
-        let ended = running.end(stop).await;
-        // The lock is released only after the command and all its descendants have ended.
-        if locked.check().is_ok() {
-            let left = "the lock is free when its session runs out";
-            give_back(locked.release(), left).await;
-        }
+        let ended = running.end(lost(&locked), request).await;
+
+        // The command and all its descendants have ended. After a revocation, the release tells
+        // successors that they need not wait any longer.
+        give_back(locked.release(), "the lock is free when its session runs out").await;
         ended
     }
 }
@@ -188,13 +187,23 @@ pub async fn open(
     opened.map_err(|error| Failure::from(error).before_command())
 }
 
+/// Returns the failure for an acquisition that ended with an error. A limited wait that would
+/// deadlock keeps the exit code of its timeout.
+pub fn not_granted(error: tenure_client::Error, has_time_limit: bool) -> Failure {
+    match error.reason() {
+        DEADLOCK if has_time_limit => Failure::not_acquired(error),
+        _ => Failure::from(error).before_command(),
+    }
+}
+
 fn interrupted(signal: Signal, name: &str) -> Failure {
     Failure::not_acquired(format!("received {} while waiting for {name}", signals::name(signal)))
 }
 
-/// Closes the session, which also removes its waiters from the queue.
+/// Closes the session, which also removes its waiters from the queue. One that was not renewed is
+/// left to expire, so that lock delays apply.
 pub async fn close(session: &Session) {
-    if session.check().is_ok() {
+    if session.state() != State::Lost(Loss::NotRenewed) {
         give_back(session.close(), "the session runs out by itself").await;
     }
 }

@@ -105,12 +105,14 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
     };
     let state = match &lock.delay {
         Some(delay) => format!("delayed {} (lost {})", span::left(delay.remaining_s), delay.lost_owner_id),
+        None if !lock.revoked.is_empty() && lock.holders.is_empty() => "revoked, stopping".into(),
+        None if !lock.revoked.is_empty() => format!("held, {} revoked", lock.revoked.len()),
         None if lock.holder_count > 0 => "held".into(),
         None if lock.waiter_count > 0 => "changing".into(),
         None => "free".into(),
     };
     let waiting = lock.waiter_count.to_string();
-    let Some(first) = lock.holders.first() else {
+    let Some(first) = lock.holders.first().or(lock.revoked.first()) else {
         let none = || "-".to_owned();
         return vec![lock.name.clone(), none(), none(), none(), none(), none(), waiting, state];
     };
@@ -133,6 +135,7 @@ pub fn lock_json(lock: &LockSummary) -> Value {
         "name": lock.name,
         "mode": lock.mode().as_str_name(),
         "holders": lock.holders.iter().map(holder_json).collect::<Vec<_>>(),
+        "revoked": lock.revoked.iter().map(holder_json).collect::<Vec<_>>(),
         "holderCount": lock.holder_count,
         "waiterCount": lock.waiter_count,
         "permitsUsed": lock.permits_used,

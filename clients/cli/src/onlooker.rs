@@ -14,7 +14,7 @@ use tenure_client::Client;
 use tenure_client::proto::tenure::v1::{InspectLockResponse, LockMode, LockWaiter};
 
 use crate::show::inspect;
-use crate::{output, span, whoami};
+use crate::{output, span, whoami, why};
 
 /// Interval between two queries of the lock's state.
 const LOOK: Duration = Duration::from_secs(1);
@@ -134,6 +134,9 @@ fn obstacle(state: &InspectLockResponse) -> Vec<String> {
             format!("held{shared} by {who}{others} for {}{command}", span::ago(holder.since_unix_ms)),
             format!("free when that ends; {free}"),
         ];
+    }
+    if let Some(holder) = state.lock.as_ref().and_then(|lock| lock.revoked.first()) {
+        return vec![why::revoked(holder)];
     }
     match state.lock.as_ref().and_then(|lock| lock.delay.as_ref()) {
         Some(delay) => vec![

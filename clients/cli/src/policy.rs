@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use tenure_client::Client;
 use tenure_client::proto::tenure::v1::election_policy::Preemption;
 use tenure_client::proto::tenure::v1::health_check::Question;
 use tenure_client::proto::tenure::v1::set_service_policy_response::Outcome;
 use tenure_client::proto::tenure::v1::*;
+use tenure_client::{Client, whole_seconds};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -186,7 +186,7 @@ impl Lock {
         let mut policy = operate.lock_policy(ask(None)).await?.policy.unwrap_or_default();
         let before = policy;
         replace(&mut policy.capacity, self.capacity);
-        replace(&mut policy.delay_s, self.delay.map(seconds));
+        replace(&mut policy.delay_s, self.delay.map(whole_seconds));
         replace(&mut policy.queue_max, self.queue_max);
         if policy != before {
             policy = operate.lock_policy(ask(Some(policy))).await?.policy.unwrap_or_default();
@@ -206,10 +206,10 @@ impl Election {
         let ask = |set| ElectionPolicyRequest { name: self.name.clone(), set };
         let mut policy = operate.election_policy(ask(None)).await?.policy.unwrap_or_default();
         let before = policy.clone();
-        replace(&mut policy.settle_s, self.settle.map(seconds));
-        replace(&mut policy.lock_delay_s, self.lock_delay.map(seconds));
-        replace(&mut policy.min_tenure_s, self.min_tenure.map(seconds));
-        replace(&mut policy.preemption_grace_s, self.preemption_grace.map(seconds));
+        replace(&mut policy.settle_s, self.settle.map(whole_seconds));
+        replace(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
+        replace(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
+        replace(&mut policy.preemption_grace_s, self.preemption_grace.map(whole_seconds));
         replace(&mut policy.history_terms, self.history_terms.map(i64::from));
         let preemption = self.preemption.map(|when| match when {
             When::Never => Preemption::Never,
@@ -243,15 +243,15 @@ impl Service {
         let client = self.endpoints.client()?;
         let (mut policy, revision) = of_service(&client, &self.name).await?;
         let before = policy.clone();
-        replace(&mut policy.ttl_s, self.ttl.map(seconds));
+        replace(&mut policy.ttl_s, self.ttl.map(whole_seconds));
         replace(&mut policy.up, self.up);
         replace(&mut policy.down, self.down);
-        replace(&mut policy.deregister_after_s, self.deregister_after.map(seconds));
+        replace(&mut policy.deregister_after_s, self.deregister_after.map(whole_seconds));
         replace(&mut policy.min_available, self.min_available);
         replace(&mut policy.max_loss_percent, self.max_loss_percent);
         replace(&mut policy.protect_min, self.protect_min);
-        replace(&mut policy.window_s, self.window.map(seconds));
-        replace(&mut policy.max_protect_s, self.max_protect.map(seconds));
+        replace(&mut policy.window_s, self.window.map(whole_seconds));
+        replace(&mut policy.max_protect_s, self.max_protect.map(whole_seconds));
         self.change_check(&mut policy)?;
         if policy != before {
             set_service(&client, &self.name, policy.clone(), revision).await?;
@@ -294,8 +294,14 @@ impl Service {
         replace(&mut check.question, self.check.clone().map(Some));
         replace(&mut check.endpoint, self.check_endpoint.clone());
         let small = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
-        replace(&mut check.every_s, self.check_every.map(|every| small(every.as_secs().into())));
-        replace(&mut check.timeout_ms, self.check_timeout.map(|timeout| small(timeout.as_millis())));
+        replace(
+            &mut check.every_s,
+            self.check_every.map(|every| small(whole_seconds(every).unsigned_abs().into())),
+        );
+        replace(
+            &mut check.timeout_ms,
+            self.check_timeout.map(|timeout| small(timeout.as_nanos().div_ceil(1_000_000))),
+        );
         Ok(())
     }
 }
@@ -336,10 +342,6 @@ fn replace<T>(rule: &mut T, given: Option<T>) {
     if let Some(given) = given {
         *rule = given;
     }
-}
-
-fn seconds(span: Duration) -> i64 {
-    i64::try_from(span.as_secs()).unwrap_or(i64::MAX)
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

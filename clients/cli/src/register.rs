@@ -13,7 +13,7 @@ use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::lock::give_back;
 use crate::output::say;
-use crate::running::{Running, Stop, Work, warn};
+use crate::running::{Lost, Running, Work, warn};
 use crate::{signals, span, whoami};
 
 const EXAMPLES: &str = "\
@@ -117,9 +117,9 @@ impl Register {
         let own = [("TENURE_SERVICE", self.service.clone()), ("TENURE_INSTANCE", id)];
         let environment = own.into_iter().chain(self.endpoints.environment()).collect();
         let work =
-            Work { command: self.command, environment, session: None, keep_background: self.keep_background };
+            Work { command: self.command, environment, held: None, keep_background: self.keep_background };
         let ended = match Running::start(work) {
-            Ok(running) => running.end(replaced(&registered)).await,
+            Ok(running) => running.end(replaced(&registered), std::future::pending()).await,
             Err(failure) => Err(failure),
         };
         give_back(registered.deregister(), "it counts as lost when its time is over").await;
@@ -160,8 +160,8 @@ impl Register {
     }
 }
 
-async fn replaced(registered: &Registered) -> Stop {
+async fn replaced(registered: &Registered) -> Lost {
     registered.replaced().await;
     let why = "another process was registered under this id".to_owned();
-    Stop::Lost { why, kill_after: Duration::from_secs(10) }
+    Lost { why, grace: Duration::from_secs(10) }
 }

@@ -18,18 +18,22 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use futures::FutureExt;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
-use tenure_client::{Held, Session};
+use tenure_client::{Held, Loss, State};
 
 use self::control::{Control, Order, Report, hand_over, now};
-use self::descendants::{Children, Ended, signal_all};
+use self::descendants::{Children, Ended, descendants, signal_all};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::line;
 use crate::signals::{self, Signals};
 use crate::{leash, supervisor};
 
-/// Time that a command has to stop after its grant was taken away, when others may hold it already.
+/// Variable with the sessions of all enclosing `tenure` processes, separated by commas.
+const OUTER_SESSIONS: &str = "TENURE_OUTER_SESSIONS";
+/// Time that a command has to stop after its grant was revoked. It is short because successors may
+/// have been told not to wait.
 const TAKEN_GRACE: Duration = Duration::from_secs(1);
 /// Delay after the deadline before an unresponsive supervisor is killed.
 const SUPERVISOR_GRACE: Duration = Duration::from_millis(200);
@@ -40,15 +44,18 @@ const RENEWAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 pub struct Work {
     pub command: Vec<OsString>,
     pub environment: Vec<(&'static str, String)>,
-    /// The session that holds the grant. `None` if the command may continue without one.
-    pub session: Option<Session>,
+    /// The grant. `None` if the command may continue without one.
+    pub held: Option<Held>,
     /// Do not stop processes that still run after the command has ended.
     pub keep_background: bool,
 }
 
 /// Returns the environment variables for the command of a lock or an election.
 pub fn environment(held: &Held, endpoints: &Endpoints) -> Vec<(&'static str, String)> {
+    let sessions: Vec<_> =
+        outer_sessions().into_iter().chain([held.session().id()]).map(|id| format!("{id:x}")).collect();
     let own = [
+        (OUTER_SESSIONS, sessions.join(",")),
         ("TENURE_NAME", held.name().to_owned()),
         ("TENURE_TOKEN", held.token().to_string()),
         ("TENURE_GUARD", held.guard().text.clone()),
@@ -57,38 +64,56 @@ pub fn environment(held: &Held, endpoints: &Endpoints) -> Vec<(&'static str, Str
     own.into_iter().chain(endpoints.environment()).collect()
 }
 
+/// Returns the sessions of the `tenure` processes under whose grants this one was started.
+pub fn outer_sessions() -> Vec<i64> {
+    let sessions = std::env::var(OUTER_SESSIONS).unwrap_or_default();
+    sessions.split(',').filter_map(|id| i64::from_str_radix(id, 16).ok()).collect()
+}
+
 /// A running command. Dropping it kills the command and all its descendants.
 pub struct Running {
     children: Children,
     signals: Signals,
     supervisor: Pid,
     control: Control,
-    session: Option<Session>,
+    held: Option<Held>,
     /// The command has its own process group.
     grouped: bool,
+    /// Time at which the supervisor kills the command, unless the grant is extended.
+    kill_at: Duration,
+    /// The supervisor has ended.
+    finished: bool,
 }
 
-/// A reason to end a command before it ends by itself.
-pub enum Stop {
-    /// The grant is lost. All processes that still run after `kill_after` are killed.
-    Lost { why: String, kill_after: Duration },
-    /// Another client or an operator requested it. The command has no time limit.
-    Asked(String),
+/// The loss of a grant or a registration.
+pub struct Lost {
+    pub why: String,
+    /// Processes that still run after this time are killed, or earlier at the grant's deadline.
+    pub grace: Duration,
 }
 
-impl Stop {
-    /// Returns the reason for a lost grant.
-    pub fn lost(held: &Held, why: &tenure_client::Error) -> Stop {
-        let left = held.session().remaining_at_server();
-        // If the session is still alive, the grant was taken away, and others may hold it
-        // immediately.
-        let kill_after = if held.session().check().is_ok() { TAKEN_GRACE.min(left) } else { left / 2 };
-        Stop::Lost { why: why.to_string(), kill_after }
+/// Waits until the grant is lost.
+pub async fn lost(held: &Held) -> Lost {
+    let why = held.lost().await.to_string();
+    let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
+    Lost { why, grace: if has_expired { Duration::MAX } else { TAKEN_GRACE } }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // The grant may be released next, so this cannot be left to the supervisor.
+        if !self.finished {
+            self.kill_command();
+        }
     }
 }
 
 impl Running {
     pub fn start(work: Work) -> Result<Running, Failure> {
+        if let Some(held) = &work.held {
+            held.check().map_err(|error| Failure::from(error).before_command())?;
+        }
+
         let children = Children::adopt().map_err(Failure::before_command)?;
         let signals = Signals::all().map_err(Failure::before_command)?;
         let grouped = !std::io::stdin().is_terminal();
@@ -100,6 +125,9 @@ impl Running {
             .arg(group.to_string());
         if work.keep_background {
             command.arg("--keep-background");
+        }
+        if work.held.is_some() {
+            command.arg("--await-deadline");
         }
         command.arg("--").args(&work.command).envs(work.environment);
         let connected = || {
@@ -113,18 +141,37 @@ impl Running {
         let child =
             command.process_group(0).stdin(Stdio::from(theirs)).spawn().map_err(leash::not_spawned)?;
         let supervisor = Pid::from_child(&child);
-        let running = Running { children, signals, supervisor, control, session: work.session, grouped };
-        running.extend();
-        Ok(running)
+        let held = work.held;
+        Ok(Running {
+            children,
+            signals,
+            supervisor,
+            control,
+            held,
+            grouped,
+            kill_at: Duration::MAX,
+            finished: false,
+        })
     }
 
-    /// Waits until the command ends and returns its exit code. `stop` is handled at most once.
-    /// Signals to this program are passed on.
-    pub async fn end(mut self, stop: impl Future<Output = Stop>) -> Result<u8, Failure> {
-        let mut stop = std::pin::pin!(stop);
-        let (mut stopped, mut lost, mut asked, mut reporting) = (false, None, false, true);
-        let mut kill_at = Duration::MAX;
+    /// Waits until the command and its descendants have ended, and returns its exit code. `request`
+    /// asks it to stop, without a time limit; `loss` enforces that, also after a request. Signals to
+    /// this program are passed on.
+    pub async fn end(
+        mut self,
+        loss: impl Future<Output = Lost>,
+        request: impl Future<Output = String>,
+    ) -> Result<u8, Failure> {
+        let mut loss = std::pin::pin!(loss.fuse());
+        let mut request = std::pin::pin!(request.fuse());
+        let (mut lost, mut asked, mut reporting) = (None, false, true);
         loop {
+            if lost.is_some() {
+                self.enforce();
+            } else {
+                self.extend();
+            }
+
             let interval = self.interval();
             tokio::select! {
                 biased;
@@ -137,6 +184,7 @@ impl Running {
                     Some(ended) if ended.pid == self.supervisor => {
                         lost = lost.or(self.last_reports().await.then(expired));
                         self.end_orphans(&ended).await;
+                        self.finished = true;
                         return match lost {
                             Some(why) => Err(Failure::lost(format!("{why}; the command was told to stop"))),
                             None => Ok(ended.code()),
@@ -146,33 +194,37 @@ impl Running {
                     Some(_) => {}
                     None => return Err(Failure::lost("the command's supervisor has vanished")),
                 },
-                reason = &mut stop, if !stopped => {
-                    stopped = true;
-                    match reason {
-                        Stop::Lost { why, kill_after } => {
-                            warn(&format!("{why}: stopping the command"));
-                            let kill = now() + kill_after;
-                            self.control.send(&Order::Until { stop: Duration::ZERO, kill });
-                            kill_at = kill + SUPERVISOR_GRACE;
-                            lost = Some(why);
-                        }
-                        Stop::Asked(why) => {
-                            warn(&format!("{why}: stopping the command"));
-                            self.control.send(&Order::Signal(Signal::TERM));
-                        }
-                    }
+                Lost { why, grace } = &mut loss => {
+                    let left = self.held.as_ref().map_or(grace, Held::time_to_stop);
+                    self.kill_at = self.kill_at.min(now() + grace.min(left));
+                    self.control.send(&Order::Until { stop: Duration::ZERO, kill: self.kill_at });
+                    warn(&format!("{why}: stopping the command"));
+                    lost = Some(why);
+                }
+                why = &mut request, if lost.is_none() => {
+                    self.control.send(&Order::Signal(Signal::TERM));
+                    warn(&format!("{why}: stopping the command"));
                 }
                 signal = self.signals.next() => self.pass_on(signal, &mut asked),
-                () = tokio::time::sleep(interval) => {
-                    if lost.is_none() {
-                        self.extend();
-                    } else if now() >= kill_at {
-                        // The supervisor's children become children of this program, which kills
-                        // them instead.
-                        let _ = kill_process(self.supervisor, Signal::KILL);
-                    }
-                }
+                () = tokio::time::sleep(interval) => {}
             }
+        }
+    }
+
+    /// Kills the command at its deadline, in case the supervisor is paused.
+    fn enforce(&self) {
+        let Some(overdue) = now().checked_sub(self.kill_at) else { return };
+        self.kill_command();
+        if overdue >= SUPERVISOR_GRACE {
+            let _ = kill_process(self.supervisor, Signal::KILL);
+        }
+    }
+
+    /// Kills all descendants but the supervisor, which still has to catch those that are forking.
+    fn kill_command(&self) {
+        for process in descendants().iter().filter(|process| process.pid != self.supervisor) {
+            // The supervisor reports processes that cannot be killed.
+            let _ = kill_process(process.pid, Signal::KILL);
         }
     }
 
@@ -202,21 +254,27 @@ impl Running {
     }
 
     fn interval(&self) -> Duration {
-        let left = self.session.as_ref().map_or(Duration::MAX, Session::remaining);
+        let left = self.held.as_ref().map_or(Duration::MAX, Held::remaining);
         (left / 4).clamp(RENEWAL.0, RENEWAL.1)
     }
 
     /// Sends the grant's deadline to the supervisor. The supervisor stops the command by itself
     /// only if this program does not extend the deadline in time.
-    fn extend(&self) {
-        let Some(session) = &self.session else { return };
+    fn extend(&mut self) {
+        let Some(held) = &self.held else { return };
+
         // Read the clock first: a pause after it makes the deadlines earlier, never later.
         let now = now();
-        let (stop, end) = (session.remaining(), session.remaining_at_server());
-        if !stop.is_zero() {
-            let left = end.saturating_sub(stop);
-            self.control.send(&Order::Until { stop: now + stop + left / 4, kill: now + stop + left / 2 });
+        let limit = held.time_to_stop();
+        let remaining = held.remaining();
+        if remaining.is_zero() {
+            return;
         }
+
+        // A quarter of the margin is left for the kill itself.
+        let margin = limit.saturating_sub(remaining);
+        self.kill_at = now + limit - margin / 4;
+        self.control.send(&Order::Until { stop: self.kill_at - margin / 2, kill: self.kill_at });
     }
 
     /// Passes a signal on to the command. The second request to end kills it. At a terminal, the

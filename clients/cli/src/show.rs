@@ -9,7 +9,7 @@ use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{holder_json, leader, lock_json, term_json, value};
 use crate::output::{self, Format, line, say, say_json};
-use crate::{instances, span, whoami};
+use crate::{instances, span, whoami, why};
 
 const SHOW: &str = "\
 Shows the lock, the election and the service of that name, whichever there are.
@@ -95,7 +95,11 @@ impl Show {
 async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
     let state = inspect(client, name).await?;
     let summary = state.lock.clone().unwrap_or_default();
-    if state.holders.is_empty() && state.waiters.is_empty() && summary.delay.is_none() {
+    if state.holders.is_empty()
+        && state.waiters.is_empty()
+        && summary.delay.is_none()
+        && summary.revoked.is_empty()
+    {
         return Ok(None);
     }
     let holders = state.holders.iter().map(|holder| {
@@ -107,6 +111,9 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
     if let Some(delay) = &summary.delay {
         let left = span::left(delay.remaining_s);
         text.push_str(&format!("delayed for {left} since {} was lost\n", line(&delay.lost_owner_id)));
+    }
+    for holder in &summary.revoked {
+        text.push_str(&format!("{}\n", line(&why::revoked(holder))));
     }
     text.push_str(&output::table(&["HOLDER", "SESSION", "TOKEN", "HELD", "LEASE-LEFT"], holders.collect()));
     if !state.waiters.is_empty() {
@@ -171,6 +178,10 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
         )),
         None => text.push_str(&format!("vacant: {}", state.pause().as_str_name().to_lowercase())),
     }
+    if let Some(process) = leader_process(&state) {
+        let role = if state.vacant { "waiting for the revoked leader, process" } else { "process" };
+        text.push_str(&format!("\n{role} {}", line(&process)));
+    }
     if let Some(handover) = &state.handover {
         text.push_str(&format!("\nasked to hand over to {}", line(&handover.to_candidate_id)));
     }
@@ -190,6 +201,7 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
     }
     let json = json!({
         "vacant": state.vacant,
+        "pause": state.pause().as_str_name(),
         "term": state.term.as_ref().map(term_json),
         "candidates": state.candidates.iter().map(|one| one.id.clone()).collect::<Vec<_>>(),
         "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
@@ -199,6 +211,13 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
 
 pub async fn leading(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
     Ok(client.operate().election(ElectionLeaderRequest { name: name.to_owned(), detail: true }).await?)
+}
+
+/// Returns the host and process of the leader, or of a revoked one that may still be working.
+pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
+    let may_work = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
+    let leader = state.term.as_ref()?.leader.as_ref()?;
+    (may_work && leader.labels.contains_key("pid")).then(|| whoami::show(&leader.labels, &leader.id))
 }
 
 impl Queue {

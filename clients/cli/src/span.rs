@@ -12,7 +12,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 
 /// Parses a TTL. It is rounded up to whole seconds and must be at least 1 s.
 pub fn ttl(text: &str) -> Result<Duration, String> {
-    match parse(text)?.as_millis().div_ceil(1_000) {
+    match tenure_client::whole_seconds(parse(text)?) {
         0 => Err("a time to live is 1s at the least".into()),
         seconds => u64::try_from(seconds).map(Duration::from_secs).map_err(|_| wrong()),
     }

@@ -52,6 +52,9 @@ pub struct Supervise {
     /// Leave alone what still runs when the command has ended
     #[arg(long)]
     keep_background: bool,
+    /// Start the command only after a deadline has arrived that has not passed
+    #[arg(long)]
+    await_deadline: bool,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -70,8 +73,21 @@ impl Supervise {
             let stdin = take_over(&socket)?;
             Ok((Control::new(socket)?, stdin))
         };
-        let (control, stdin) = connected()
+        let (mut control, stdin) = connected()
             .map_err(|error: std::io::Error| Failure::failed(format!("cannot reach the parent: {error}")))?;
+
+        // `tenure` may be paused at any point, so the command never runs without a deadline.
+        let mut grant = Limit::NONE;
+        if self.await_deadline {
+            match control.next().await {
+                Some(Order::Until { stop, kill }) if now() < stop => grant = Limit { stop, kill, ..grant },
+                _ => {
+                    control.send(&Report::Expired);
+                    return Ok(1);
+                }
+            }
+        }
+
         let mut command = Command::new(leash::this_program()?);
         command.arg(leash::VERB).arg(getpid().as_raw_nonzero().to_string()).arg("--").args(&self.command);
         std::os::unix::process::CommandExt::process_group(&mut command, self.group);
@@ -84,7 +100,7 @@ impl Supervise {
             grouped: self.group == 0,
             keep_background: self.keep_background,
             code: None,
-            grant: Limit::NONE,
+            grant,
             background: Limit::NONE,
             killing: None,
         };
@@ -137,6 +153,11 @@ struct Supervisor {
 impl Supervisor {
     async fn run(mut self) -> u8 {
         loop {
+            // A steady stream of ending orphans would otherwise keep the timer from firing.
+            if self.next_look() <= now() {
+                self.look();
+            }
+
             let pause = self.next_look().saturating_sub(now()).min(SLEEP_MAX);
             tokio::select! {
                 biased;
@@ -200,11 +221,15 @@ impl Supervisor {
     /// Stops or kills processes whose time has come.
     fn look(&mut self) {
         let now = now();
+        let expires = self.grant.stops(now);
+        if expires {
+            self.control.send(&Report::Expired);
+        }
+
         if self.killing.is_some() || now >= self.grant.kill || now >= self.background.kill {
             return self.kill();
         }
-        if self.grant.stops(now) {
-            self.control.send(&Report::Expired);
+        if expires {
             stop_all();
         }
         if self.background.stops(now) {

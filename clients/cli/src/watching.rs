@@ -120,9 +120,11 @@ impl Watch {
         let mut watch = client.operate().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
         let mut whole = false;
+        let mut opening = 0;
         loop {
             let told = watch.next().await?;
-            if told.reset {
+            if told.reset || opening != watch.openings() {
+                opening = watch.openings();
                 locks.clear();
                 whole = false;
             }

@@ -9,7 +9,7 @@ use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{leader, value};
 use crate::output::{line, say};
-use crate::show::{inspect, leading};
+use crate::show::{inspect, leader_process, leading};
 use crate::{span, whoami};
 
 const EXAMPLES: &str = "\
@@ -37,7 +37,7 @@ impl Why {
             paragraphs.push(about_election(&self.name, &election));
         }
         // If the name is that of an election, a free lock of the same name is not mentioned.
-        let delayed = lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some());
+        let delayed = lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
         if paragraphs.is_empty() || !lock.holders.is_empty() || !lock.waiters.is_empty() || delayed {
             paragraphs.push(about_lock(&self.name, &lock));
         }
@@ -49,6 +49,7 @@ impl Why {
 fn about_lock(name: &str, state: &InspectLockResponse) -> String {
     let summary = state.lock.clone().unwrap_or_default();
     let mut text = match &state.holders[..] {
+        [] if !summary.revoked.is_empty() => format!("The lock {name} is not free yet."),
         [] => match &summary.delay {
             Some(delay) => format!(
                 "The lock {name} is held by nobody, but {} was lost under it{}, and it asked that nobody have it for a while: \
@@ -73,6 +74,9 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
             format!("The lock {name} is {mode} by {}{more}.", named.join("; "))
         }
     };
+    for holder in summary.revoked.iter().take(NAMED_MAX) {
+        text.push_str(&format!(" {}.", revoked(holder)));
+    }
     if let Some(asked) = state.holders.iter().find_map(|holder| holder.release_requested.as_ref()) {
         text.push_str(&format!(" {} has asked for it{}.", asked.by, because(&asked.reason)));
     }
@@ -97,6 +101,16 @@ fn holder(holder: &LockHolder) -> String {
     format!("{who}{command} for {since}, under token {}; if it is dead, it is free in {left}", holder.token)
 }
 
+/// Explains why successors wait for a revoked holder.
+pub fn revoked(holder: &LockHolder) -> String {
+    let who = whoami::show(&holder.labels, &holder.owner_id);
+    let limit = if holder.remaining_s < 0 { "its TTL".to_owned() } else { span::left(holder.remaining_s) };
+    format!(
+        "Token {} of {who} was revoked; successors wait until it has stopped, at most {limit}",
+        holder.token
+    )
+}
+
 fn because(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(" ({reason})") }
 }
@@ -116,6 +130,9 @@ fn about_election(name: &str, state: &ElectionLeaderResponse) -> String {
         None => {
             let pause = match state.pause() {
                 Pause::LockDelay => "the last leader was lost, and its delay is not over",
+                Pause::Revocation => {
+                    "the last term was revoked; the successor waits until its leader has stopped or its TTL has passed"
+                }
                 Pause::Settle => "better candidates are waited for",
                 Pause::NoCandidate => "nobody stands that can be elected",
                 Pause::None => "the next leader is being elected",
@@ -123,6 +140,9 @@ fn about_election(name: &str, state: &ElectionLeaderResponse) -> String {
             format!("The election {name} is led by nobody: {pause}.")
         }
     };
+    if let Some(process) = leader_process(state) {
+        text.push_str(&format!(" That leader is process {process}."));
+    }
     if let Some(handover) = &state.handover {
         text.push_str(&format!(" It is asked to hand over to {}.", handover.to_candidate_id));
     }

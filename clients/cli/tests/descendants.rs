@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use fixture::running::{Running, until};
 use fixture::{Cluster, free_ports, must, tenure};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use serde_json::Value;
 
 /// Starts three workers that ignore requests to stop: one in the background, one in another session
 /// whose parents have ended, and one that the command waits for.
@@ -50,6 +51,21 @@ impl Job {
         let running = Running::start(&[words, &command[..]].concat());
         until("all workers run", || workers(&pids).len() == 3);
         running
+    }
+
+    fn show(&self, name: &str) -> Value {
+        serde_json::from_str(&must(&["show", name, "-o", "json", "--endpoints", &self.at])).unwrap()
+    }
+
+    /// Starts a successor whose command fails if one of the job's workers still exists.
+    fn successor(&self, pids: &str, words: &[&str]) -> Running {
+        let check = format!(
+            "for pid in $(cat {}); do test -e /proc/$pid && exit 1; done; true",
+            self.path(pids).display()
+        );
+        Running::start(
+            &[words, &["--wait", "100s", "--endpoints", &self.at, "--", "sh", "-c", &check]].concat(),
+        )
     }
 
     fn ended(&self, pids: &str) -> bool {
@@ -110,6 +126,48 @@ fn the_next_holder_finds_nobody_of_the_last() {
     must(&["break", "broken", "--token", &token, "--endpoints", &job.at]);
     assert_eq!(running.code(), 76);
     assert!(job.ended("broken"));
+    job.cluster.stop();
+}
+
+/// The TTL exceeds the successors' time limit, so they start only after an acknowledgement.
+#[test]
+fn revocation_is_acknowledged_after_all_descendants_are_dead() {
+    let job = Job::new();
+    let leader = job.start("term", &["elect", "term", "--id", "a", "--ttl", "10m"]);
+    let successor = job.successor("term", &["elect", "term", "--id", "b"]);
+    until("the successor stands", || job.show("term")["election"]["candidates"][0] == "b");
+    must(&["transfer", "term", "--to", "b", "--deadline", "1s", "--force", "--endpoints", &job.at]);
+    assert_eq!((leader.code(), successor.code()), (76, 0));
+
+    let holder = job.start("lock", &["lock", "lock", "--ttl", "10m"]);
+    let successor = job.successor("lock", &["lock", "lock"]);
+    let session = &job.show("lock")["lock"]["holders"][0]["session"];
+    must(&["kill", session.as_str().unwrap(), "--endpoints", &job.at]);
+    assert_eq!((holder.code(), successor.code()), (76, 0));
+    job.cluster.stop();
+}
+
+#[test]
+fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
+    let job = Job::new();
+    let run = |words: &[&str]| tenure(&[&words[..1], &["--endpoints", &job.at], &words[1..]].concat());
+    let holder = job.start("x", &["lock", "x", "--ttl", "10m"]);
+    holder.signal(Signal::STOP);
+
+    let token = job.show("x")["lock"]["holders"][0]["token"].to_string();
+    let broken = run(&["break", "x", "--token", &token]);
+    assert_eq!(broken.stdout, b"broken\n");
+    assert!(String::from_utf8(broken.stderr).unwrap().contains("successors wait up to"));
+    assert_eq!(run(&["lock", "x", "--try", "--", "true"]).status.code(), Some(75));
+
+    let process = format!(":{}", holder.pid().as_raw_nonzero());
+    for words in [["why", "x"], ["show", "x"], ["ls", "locks"]] {
+        let text = String::from_utf8(run(&words).stdout).unwrap();
+        assert!(text.contains("revoked") && text.contains(&process), "{text}");
+    }
+
+    assert!(run(&["break", "x", "--token", &token, "--skip-delay"]).status.success());
+    assert!(run(&["lock", "x", "--wait", "100s", "--", "true"]).status.success());
     job.cluster.stop();
 }
 

@@ -118,6 +118,30 @@ fn a_command_ends_when_its_lock_is_broken_and_when_its_runner_dies() {
 }
 
 #[test]
+fn nested_command_fails_only_if_it_would_wait_for_its_caller() {
+    let home = tempfile::tempdir().unwrap();
+    let (cluster, at) = single(home.path());
+    for (outer, inner, code) in [
+        ("lock a", "lock b -- tenure lock a", 77),
+        ("lock a --shared", "lock a --wait 1h", 75),
+        ("sem s --capacity 2", "sem s --permits 2", 77),
+        ("elect e", "elect e", 77),
+        ("sem s --capacity 2", "sem s", 0),
+        ("elect e", "lock e", 0),
+    ] {
+        let line = format!("{outer} --endpoints {at} -- timeout 100 tenure {inner} -- true");
+        let words =
+            line.split(' ').map(|word| if word == "tenure" { env!("CARGO_BIN_EXE_tenure") } else { word });
+        let output = tenure(&words.collect::<Vec<_>>());
+
+        let complaint = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {complaint}");
+        assert_eq!(complaint.contains("deadlock"), code != 0, "{line}: {complaint}");
+    }
+    cluster.stop();
+}
+
+#[test]
 fn permits_are_shared_up_to_the_capacity() {
     let home = tempfile::tempdir().unwrap();
     let (cluster, at) = single(home.path());

@@ -14,6 +14,7 @@ use fixture::{BOUND, free_ports, must, refused, tenure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
+use tenure_client::{Client, Options, TlsFiles};
 use tenure_harness::{Launch, eventually};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -188,4 +189,27 @@ fn unusable_settings_are_explained() {
     assert!(secure(&["--users", "app"]).1.contains("only one of"));
     fs::write(out.join("ca.crt"), "nothing").unwrap();
     assert!(secure(&["--users", "other"]).1.contains("ca.crt is of no use"));
+}
+
+#[test]
+fn client_uses_a_renewed_certificate_and_never_clear_text() {
+    let secured = Secured::start();
+    let path = |name: &str| secured.home.path().join(name);
+    let files = TlsFiles { ca: Some(path("ca.crt")), identity: Some((path("app.crt"), path("app.key"))) };
+    let address = format!("127.0.0.1:{}", secured.ports[0]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+
+    let clear = format!("http://{address}");
+    assert!(Client::with_tls_files(&clear, Options::default(), files.clone()).is_err());
+    let (_, complaint) = refused(&["get", "k", "--cacert", text(&path("ca.crt")), "--endpoints", &clear]);
+    assert!(complaint.contains("clear text"), "{complaint}");
+
+    let client = Client::with_tls_files(&address, Options::default(), files).unwrap();
+    let write = || runtime.block_on(client.kv().put("k", "v").into_future());
+    assert!(matches!(write(), Err(tenure_client::Error::Refused { .. })));
+
+    fs::copy(path("root.crt"), path("app.crt")).unwrap();
+    fs::copy(path("root.key"), path("app.key")).unwrap();
+    eventually("the new certificate is in use", BOUND, || write().ok());
 }
