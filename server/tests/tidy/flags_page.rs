@@ -59,7 +59,9 @@ every error at once, and ends with 1 or 2.
 
 1. Stop the survivor. If several survived, take the one with the highest revision: `tenure snapshot save FILE --data-dir DIR` says it, and is a
    backup at the same time.
-2. Start it with its usual flags and `--force-new-cluster`. Its id, its keys and its leases stay, and the other members are forgotten.
+2. Wait for the longest session TTL, then start it with its usual flags and `--force-new-cluster`.
+   Its id, its keys and its leases stay, and the other members are forgotten. The revision is
+   [raised](operating.md#fencing-tokens-after-a-recovery), and earlier history is compacted.
 3. Remove the flag. Add new members with `tenure member add`, each with an empty data directory.
 
 As in etcd, the end of the log that is not known to be committed is dropped. What the lost members had acknowledged and this one had not heard

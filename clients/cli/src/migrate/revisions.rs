@@ -14,7 +14,7 @@ use crate::running::warn;
 const UNUSED: i64 = 1;
 
 pub struct Revisions {
-    /// Whether the target's history may be compacted, which rejects watches that resume from a
+    /// Allows compacting the target's history, which rejects watches that resume from a
     /// revision of the source.
     compact: bool,
     /// The revision to which the target was raised, or 0.
