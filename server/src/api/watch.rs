@@ -1,6 +1,8 @@
 //! etcd's Watch service. A stream has no task of its own but is polled by its connection, so a
 //! client that does not read causes no work.
 
+use std::time::Duration;
+
 use futures::{StreamExt, stream};
 use prost::Message;
 use serde_json::json;
@@ -17,6 +19,9 @@ use super::header::Headers;
 use super::{caller, identity, status};
 use crate::metrics::Counter;
 use crate::node::{Error, Next, Node, WatchStream, Watches};
+
+/// Silence after which a stream with the metadata `tenure-heartbeat` gets a heartbeat.
+const HEARTBEAT: Duration = Duration::from_secs(2);
 
 pub struct WatchService {
     headers: Headers,
@@ -45,6 +50,7 @@ impl Watch for WatchService {
         let author = identity::author(&request).unwrap_or_else(|_| identity::void());
         let audit = StreamAudit::of(&request);
         let conversation = Conversation {
+            wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
             stream: self.watches.open(Some(author)),
             headers: self.headers.clone(),
@@ -65,6 +71,8 @@ impl Watch for WatchService {
 
 /// State of one watch stream.
 struct Conversation {
+    /// For clients that can send neither pings nor progress requests, as over HTTP/1.
+    wants_heartbeats: bool,
     /// `None` once the client has closed its side. It may still read responses.
     requests: Option<Streaming<WatchRequest>>,
     stream: WatchStream,
@@ -94,6 +102,12 @@ impl Conversation {
                     None => self.requests = None,
                 },
                 next = self.stream.next() => return self.tell(next),
+                () = async { tokio::time::sleep(HEARTBEAT).await }, if self.wants_heartbeats => {
+                    // A progress request is not always answered, so the heartbeat is a message of
+                    // its own. It has no revision, as events may still be pending.
+                    self.stream.request_progress();
+                    return Some(Ok(WatchResponse { watch_id: WatchId::ALL.0, ..WatchResponse::default() }));
+                }
             }
         }
     }
