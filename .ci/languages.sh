@@ -5,20 +5,23 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 server="$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/tenured}")"
-tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-1"
+tools="${TENURE_PEERS:-$HOME/.cache/tenure-peers}/languages-2"
 if [ ! -x "$tools/bin/pytest" ]; then
   rm -rf "$tools"
   python3 -m venv "$tools"
-  "$tools/bin/pip" install --quiet ruff==0.17.8 mypy==2.5.0 pytest==9.2.0 >&2
+  "$tools/bin/pip" install --quiet ruff==0.17.8 mypy==2.5.0 pytest==9.2.0 \
+    "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" >&2
 fi
+.ci/postgres.sh
+.ci/install.sh nginx haproxy
 
 (
   cd clients/python
   "$tools/bin/ruff" format --check . ../conformance
   "$tools/bin/ruff" check . ../conformance
-  "$tools/bin/mypy" --strict src examples ../conformance/cluster.py
-  export PYTHONPATH=src
-  ../conformance/cluster.py run "$server" "$tools/bin/pytest" --quiet tests
+  "$tools/bin/mypy" --strict src examples ../conformance/cluster.py ../conformance/holders
+  export PYTHONPATH="$PWD/src"
+  pg_virtualenv -t ../conformance/cluster.py run "$server" "$tools/bin/pytest" --quiet tests
   for example in examples/*.py; do ../conformance/cluster.py run "$server" python3 "$example"; done
 )
 if [ -n "${TENURE_LONG:-}" ]; then
@@ -31,12 +34,12 @@ fi
   cd clients/go
   test -z "$(gofmt -l .)"
   go vet ./...
-  ../conformance/cluster.py run "$server" go test -race ./...
+  TENURE_BIN="$(dirname "$server")" ../conformance/cluster.py run "$server" go test -race ./...
   for example in examples/*; do ../conformance/cluster.py run "$server" go run "./$example"; done
 )
 
 # The short form of server/tests/faults/README.md's test with guards, with holders in both languages.
 go build -C clients/go -o "$tools/holder" ./internal/holder
 for holder in "$PWD/clients/conformance/holder.py" "$tools/holder"; do
-  TENURE_HOLDERS="$holder" cargo test --locked --workspace --test faults honest
+  TENURE_HOLDERS="$holder" cargo test --locked --workspace --test faults honest -- --include-ignored --skip no_acknowledged_element
 done

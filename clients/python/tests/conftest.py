@@ -1,12 +1,50 @@
-"""The server under test, which clients/conformance/cluster.py starts."""
+"""The servers under test. clients/conformance/cluster.py starts the shared ones."""
 
+import contextlib
+import json
 import os
+import secrets
+from pathlib import Path
 
 import pytest
+from support import Member, Proxy, require
+
+from tenure import Client
 
 
 @pytest.fixture
 def endpoints():
-    if "TENURE_ENDPOINTS" not in os.environ:
-        pytest.skip("TENURE_ENDPOINTS names no server; clients/conformance/README.md says how to start one")
+    require("TENURE_CLUSTER" in os.environ, "a cluster; clients/conformance/README.md says how to start one")
     return os.environ["TENURE_ENDPOINTS"]
+
+
+@pytest.fixture
+def db(endpoints):
+    with Client(endpoints) as db:
+        yield db
+
+
+@pytest.fixture
+def other(endpoints):
+    with Client(endpoints) as other:
+        yield other
+
+
+@pytest.fixture
+def name():
+    return f"python/{secrets.token_hex(4)}"
+
+
+@pytest.fixture
+def proxy(endpoints):
+    with contextlib.closing(Proxy(endpoints.split(",")[0])) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def member(endpoints, tmp_path):
+    """A server for one test, not yet started."""
+    plan = json.loads((Path(os.environ["TENURE_CLUSTER"]) / "plan").read_text())
+    member = Member(plan["program"], tmp_path)
+    yield member
+    member.kill()

@@ -1,24 +1,12 @@
 """The client without asyncio."""
 
 import os
-import secrets
 import threading
 import time
 
 import pytest
 
-from tenure import Busy, Client, Delete, Get, Key, Lost, Put, Stale
-
-
-@pytest.fixture
-def db(endpoints):
-    with Client(endpoints) as db:
-        yield db
-
-
-@pytest.fixture
-def name():
-    return f"python/{secrets.token_hex(4)}"
+from tenure import Busy, Delete, Get, Key, Lost, Put, Stale
 
 
 def test_keys(db, name):
@@ -65,13 +53,6 @@ def test_locked_function(db, name):
         return day * length
 
     assert report("mon", length=2) == "monmon"
-
-
-def test_work_that_hangs_loses_its_lock(endpoints, name):
-    with Client(endpoints, ttl=2) as db, pytest.raises(Lost), db.lock(name, hold_at_most=0.1) as held:
-        assert held.lost.wait(10)
-        with pytest.raises(Lost):
-            held.check()
 
 
 def test_a_forked_process_holds_nothing(db, name):

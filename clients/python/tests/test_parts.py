@@ -23,6 +23,8 @@ def test_a_late_answer_to_an_early_renewal_changes_nothing():
 
 
 def test_addresses():
+    assert Address.parse("db1").port == 2379
+    assert Address.parse("http://db1:2379", force_tls=True).is_tls
     assert Address.parse("[::1]:2379").host == "::1"
     assert Address.parse("https://db1:2379/").is_tls
     assert Address.parse("unix:///run/tenure.sock").socket == "/run/tenure.sock"

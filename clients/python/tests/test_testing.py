@@ -85,3 +85,13 @@ def test_keys_end_with_their_time():
         assert db.kv.get("a").text == "1"
         server.advance(31)
         assert db.kv.get("a") is None
+
+
+def test_an_operator_asks_for_a_lock_and_deposes_a_leader():
+    with FakeServer() as server, Client(server.endpoint) as db:
+        held = db.lock("job").acquire()
+        held.on_release_requested(lambda _: server.depose("main", "drill"))
+        with pytest.raises(Lost, match="drill"), db.election("main").lead() as term:
+            server.request_release("job")
+            assert term.lost.wait(20)
+        held.check()

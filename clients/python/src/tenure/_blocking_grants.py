@@ -13,8 +13,8 @@ from ._callbacks import threaded
 from ._election import Retry
 from ._held import Block, Holding, enclosing, innermost, take_block
 from ._latch import schedule
-from ._loop import call, can_run, run
-from .errors import Error
+from ._loop import call, can_run, end_daemon_at_exit, run
+from .errors import Error, Lost
 
 
 class _LostEvent(threading.Event):
@@ -144,6 +144,11 @@ class _Holding(Generic[_Grant]):
         acquisition = block.acquisition
         try:
             block.leave(error)
+            if isinstance(error, Lost):
+                end_daemon_at_exit()
+        except Lost:
+            end_daemon_at_exit()
+            raise
         finally:
             # A suspended generator ends its block in the garbage collector, in any thread and at any time.
             if can_run():

@@ -151,8 +151,8 @@ class Cluster:
     ) -> AsyncIterator[AsyncIterator[Message]]:
         """Provide the messages of a stream that is reopened whenever it breaks.
 
-        An empty message marks each opening. `request` may be changed for the next one. A stream that
-        is quiet for `silence` seconds is reopened, unless `probe` returns true.
+        An empty message follows each break and each opening. `request` may be changed for the next
+        opening. A stream that is quiet for `silence` seconds is reopened, unless `probe` returns true.
         """
         messages = self._messages(path, request, silence, probe)
         try:
@@ -196,6 +196,7 @@ class Cluster:
             if _clock.now() - opened > ATTEMPT_TIMEOUT:
                 backoff = Backoff()
             await asyncio.sleep(backoff.pause())
+            yield {}
         raise Closed
 
     async def _exchange(

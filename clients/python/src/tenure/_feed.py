@@ -11,7 +11,7 @@ from typing import Any, Callable, Generic, TypeVar
 
 from ._cluster import Cluster
 from ._latch import Latch, schedule
-from ._scope import Scopes
+from ._scope import Scopes, starting
 from .errors import Closed, Error
 
 _Item = TypeVar("_Item")
@@ -75,10 +75,9 @@ class Feed(AsyncGenerator[_Item, None]):
         task.add_done_callback(sink.finish)
         self._cancel = cancel_when_dropped(self, task)
 
-        starting = self._scopes.starting
-        starting.add(sink.started)
+        starting[sink.started] = cluster
         timer = sink.loop.call_later(cluster.options.timeout, sink.started.set, "timed out")
-        sink.started.on_set(lambda _: starting.discard(sink.started))
+        sink.started.on_set(lambda _: starting.pop(sink.started, None))
         sink.started.on_set(lambda _: timer.cancel())
         return sink
 
@@ -87,7 +86,10 @@ class Feed(AsyncGenerator[_Item, None]):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Feed[_Item]:
-        await self._start().started.wait()
+        started = self._start().started
+        # The creator waits itself, so other calls need not.
+        starting.pop(started, None)
+        await started.wait()
         return self
 
     async def __aexit__(self, *_error: object) -> None:

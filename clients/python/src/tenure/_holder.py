@@ -72,6 +72,11 @@ class HolderSession(Session):
         # A repeated request renews the session, so the last attempt counts.
         return HolderSession(cluster, opened, sent[-1], on_change)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the application has finished with all acquisitions."""
+        return all(acquisition.stopped.reason for acquisition in self.acquisitions)
+
     def add(self, acquisition: Acquisition) -> int:
         """Return the id for a new acquisition, or 0 if the cluster does not track acquisitions."""
         self.acquisitions.add(acquisition)

@@ -239,8 +239,8 @@ class Kv:
     def watch(self, key: Text, *, prefix: bool = False, revision: int = 0) -> Feed[Change]:
         """Yield each change of a key, or of all keys with a prefix, once and in order.
 
-        Starts after `revision`, or before this client's next call; `await` the result to be sure
-        that it has started. Raise `Compacted` if changes were missed for good.
+        Starts after `revision`, or before this event loop's next call to the cluster; `await` the
+        result to be sure that it has started. Raise `Compacted` if changes were missed for good.
         """
         return Feed(self._scopes, functools.partial(_watch, _range(key, prefix), revision))
 

@@ -38,7 +38,7 @@ def _current(thread: str) -> asyncio.AbstractEventLoop:
     key = (os.getpid(), thread)
     if key not in _loops:
         # Bypasses the application's event loop policy, whose loops may not survive a fork.
-        loop = asyncio.SelectorEventLoop()
+        loop = asyncio.SelectorEventLoop(_threads.original("selectors", "DefaultSelector")())
         _threads.start_native(thread, lambda: _serve(loop))
         if _loops.setdefault(key, loop) is not loop:
             loop.call_soon_threadsafe(loop.stop)
@@ -91,10 +91,15 @@ def run(
         loop.call_soon_threadsafe(abandon)
         raise
 
-    if exiting.reason and threading.current_thread().daemon and isinstance(tasks[0].exception(), Error):
-        # Ends the thread without a traceback.
-        raise SystemExit
+    if isinstance(tasks[0].exception(), Error):
+        end_daemon_at_exit()
     return tasks[0].result()
+
+
+def end_daemon_at_exit() -> None:
+    """End a daemon thread without a traceback if its error only means that the program exits."""
+    if exiting.reason and threading.current_thread().daemon:
+        raise SystemExit
 
 
 def call(function: Callable[[], _Result]) -> _Result:

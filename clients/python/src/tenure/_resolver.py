@@ -126,7 +126,8 @@ class _View:
         snapshot: dict[str, Instance] = {}
         async with cluster.stream("/v1/registry/watch", request) as messages:
             async for message in messages:
-                self.heard = _clock.now()
+                if message:
+                    self.heard = _clock.now()
                 if not message or "reset" in message:
                     snapshot = {}
                 elif "snapshot_part" in message:

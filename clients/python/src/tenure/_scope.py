@@ -24,6 +24,8 @@ EXIT_TIMEOUT = 2.0
 
 #: All scopes that are not closed, including those inherited by a fork.
 live: set[Scope] = set()
+#: Watches and observers whose starting point is not fixed yet.
+starting: dict[Latch, Cluster] = {}
 
 
 class ConnectionState:
@@ -129,7 +131,7 @@ class Scope:
             if self in live:
                 self._is_loop_ending = True
                 # Code may still rely on grants, leases and registrations, so those are left to expire.
-                self.sessions = {session for session in self.sessions if not session.acquisitions}
+                self.sessions = {session for session in self.sessions if session.is_idle}
                 self.cleanups.clear()
                 await self.close(hurry=True)
 
@@ -164,8 +166,6 @@ class Scopes:
         self.options = options
         self.ttl = ttl
         self.state = ConnectionState()
-        #: Watches and observers whose starting point is not fixed yet.
-        self.starting: set[Latch] = set()
         self._by_loop: dict[asyncio.AbstractEventLoop, Scope] = {}
         weakref.finalize(self, _close_all, self._by_loop).atexit = False
 
@@ -199,9 +199,13 @@ class Scopes:
         _close_all(self._by_loop)
 
     async def settle(self) -> None:
-        """Wait until the watches created so far have started, so that they see what happens next."""
-        for started in self.starting.copy():
-            await wait_any(started, timeout=self.options.timeout)
+        """Wait until this loop's watches of the cluster have started, so that they see the next call."""
+        for started, cluster in starting.copy().items():
+            if (
+                cluster.loop is asyncio.get_running_loop()
+                and cluster.options.addresses == self.options.addresses
+            ):
+                await wait_any(started, timeout=self.options.timeout)
 
     async def call(self, path: str, request: Message, *, repeat: bool = True) -> Message:
         """Send a request of the application."""

@@ -1,0 +1,148 @@
+"""Servers, faults and waits for the tests."""
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import textwrap
+import threading
+import time
+import urllib.request
+from concurrent.futures import Future
+
+import pytest
+
+from tenure._loop import call, run
+
+PATIENCE = 30
+
+
+def require(condition, what):
+    """Skip the test if a prerequisite is missing. In CI, fail it."""
+    if not condition:
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {what}")
+
+
+def eventually(condition):
+    give_up = time.monotonic() + PATIENCE
+    while not (result := condition()):
+        assert time.monotonic() < give_up, "the condition never held"
+        time.sleep(0.02)
+    return result
+
+
+def background(function, *args):
+    future = Future()
+
+    def work():
+        try:
+            future.set_result(function(*args))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=work, daemon=True).start()
+    return future
+
+
+def post(path, endpoint=None, /, **request):
+    endpoint = endpoint or os.environ["TENURE_ENDPOINTS"].split(",")[0]
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{endpoint}{path}", json.dumps(request).encode(), PATIENCE) as response:
+        return json.load(response)
+
+
+def is_free(db, name):
+    info = db.lock(name).inspect()
+    return not (info.holders or info.revoked or info.waiters)
+
+
+def run_program(source, *args):
+    """Run Python code in a new interpreter, which must succeed without any message."""
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", textwrap.dedent(source), *args]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * PATIENCE, check=False)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+
+
+class Member:
+    """A cluster of one member."""
+
+    def __init__(self, program, home):
+        self.program = program
+        self.data = home / "data"
+        self.process = None
+        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
+            self.address = one.getsockname()
+            self.peer = f"http://127.0.0.1:{two.getsockname()[1]}"
+        self.endpoint = f"127.0.0.1:{self.address[1]}"
+
+    def start(self, *flags, scheme="http"):
+        url = f"{scheme}://{self.endpoint}"
+        command = [self.program, "--name=m", f"--data-dir={self.data}", f"--initial-cluster=m={self.peer}"]
+        command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", *flags]
+        command += [f"--listen-peer-urls={self.peer}", f"--initial-advertise-peer-urls={self.peer}"]
+        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        eventually(self._listens)
+
+    def _listens(self):
+        with socket.socket() as probe:
+            return probe.connect_ex(self.address) == 0
+
+    def kill(self):
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+
+class Proxy:
+    """A TCP proxy that holds back requests or responses, by the path of the request."""
+
+    def __init__(self, target):
+        self.target = target.split(":")
+        self.hold_requests = ()
+        self.hold_responses = ()
+        #: Everything that was held back, and everything that the server sent.
+        self.held = []
+        self.responses = b""
+        self.connections = set()
+        self._server = run(asyncio.start_server(self._accept, "127.0.0.1", 0))
+        self.endpoint = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+
+    def cut(self):
+        call(lambda: [task.cancel() for task in self.connections])
+
+    def close(self):
+        call(self._server.close)
+        self.cut()
+
+    def _accept(self, reader, writer):
+        task = asyncio.ensure_future(self._serve(reader, writer))
+        self.connections.add(task)
+        task.add_done_callback(self.connections.discard)
+
+    async def _serve(self, reader, writer):
+        path = ""
+
+        async def pump(source, sink, is_request):
+            nonlocal path
+
+            def is_held():
+                return path.startswith(self.hold_requests if is_request else self.hold_responses)
+
+            with contextlib.closing(sink), contextlib.suppress(OSError):
+                while data := await source.read(1 << 16):
+                    if data.startswith(b"POST "):
+                        path = data.split()[1].decode()
+                    if is_held():
+                        self.held.append(data)
+                    while is_held():  # noqa: ASYNC110
+                        await asyncio.sleep(0.01)
+                    sink.write(data)
+                    if not is_request:
+                        self.responses += data
+
+        with contextlib.closing(writer):
+            server_reader, server_writer = await asyncio.open_connection(*self.target)
+            await asyncio.gather(pump(reader, server_writer, True), pump(server_reader, writer, False))

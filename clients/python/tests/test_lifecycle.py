@@ -1,0 +1,181 @@
+"""Closing, callbacks, nesting, and what an application can find out."""
+
+import asyncio
+import contextlib
+import gc
+import os
+import socket
+import threading
+
+import pytest
+from support import PATIENCE, background, eventually, is_free, post
+
+import tenure
+from tenure import (
+    Busy,
+    Client,
+    Closed,
+    Deadlock,
+    Lost,
+    aio,
+)
+from tenure.testing import FakeServer
+
+
+@pytest.fixture(params=["real", "fake"])
+def either(request):
+    with FakeServer() as fake:
+        endpoints = fake.endpoint if request.param == "fake" else request.getfixturevalue("endpoints")
+        with Client(endpoints) as db:
+            yield db
+
+
+def test_close_ends_everything(proxy, other, name):
+    db = Client(proxy.endpoint, ttl=300)
+    db.kv.put(name, "", lease=db.lease(300).id)
+    db.register(name, port=1).register()
+    held = db.lock(name).acquire()
+    waiter = background(db.lock(name).acquire)
+    watch = background(next, db.kv.watch(f"{name}/idle"))
+    election = db.election(name)
+    leading = background(election.run, lambda term: term.lost.wait())
+    eventually(lambda: election.is_leader and other.lock(name).inspect().waiters)
+
+    db.close()
+    assert held.lost.is_set() and is_free(other, name)
+    assert not (other.kv.get(name) or other.resolve(name).all or other.election(name).leader())
+    assert isinstance(waiter.exception(PATIENCE), Lost)
+    assert isinstance(watch.exception(PATIENCE), Closed)
+    assert leading.result(PATIENCE) is None
+    eventually(lambda: not proxy.connections)
+
+    with pytest.raises(Closed):
+        db.lock(name).acquire()
+    with db, db.lock(name):
+        pass
+
+
+@pytest.mark.parametrize("from_inside", [True, False])
+def test_close_does_not_release_under_running_code(other, name, from_inside):
+    db = Client(ttl=300, timeout=3)
+    db.lock(f"{name}/2").acquire()
+    with pytest.raises(Lost), db.lock(name):
+        db.close() if from_inside else background(db.close).result(PATIENCE)
+        assert not is_free(other, name) and is_free(other, f"{name}/2")
+    eventually(lambda: is_free(other, name))
+
+
+def test_a_dropped_client_ends_once_it_holds_nothing(proxy, other, name):
+    held = Client(proxy.endpoint).lock(name).acquire()
+    Client(proxy.endpoint).resolve(name)
+    Client(proxy.endpoint).kv.watch(name)
+    gc.collect()
+    held.kv.put(name, "still held")
+
+    held.release()
+    del held
+    eventually(lambda: not gc.collect() and not proxy.connections)
+
+
+def test_callbacks_may_block_raise_and_call_the_client(db, name, caplog):
+    unblock = threading.Event()
+    with db.lock(f"{name}/2"), db.lock(name) as held:
+        held.on_release_requested(lambda _: unblock.wait())
+        held.on_release_requested(lambda _: 1 / 0)
+        held.on_release_requested(lambda _: held.release())
+        post("/v1/locks/request-release", name=name, token=held.token)
+        assert held.lost.wait(PATIENCE)
+    eventually(lambda: "ZeroDivisionError" in caplog.text)
+    unblock.set()
+
+
+def test_a_nested_acquire_fails_only_if_it_would_deadlock(either, name):
+    with either.lock(name), pytest.raises(Deadlock):
+        either.lock([f"{name}/2", name]).acquire()
+    with either.election(name).lead(), pytest.raises(Deadlock):
+        either.election(name).lead().stand()
+
+    permit = either.lock(name, of=2)
+    foreign = permit.acquire()
+    background(lambda: (eventually(lambda: permit.inspect().waiters), foreign.release()))
+    with permit, permit, pytest.raises(Deadlock):
+        permit.acquire()
+
+    reader = either.lock(name, shared=True)
+    with reader, reader:
+        background(either.lock(name).acquire)
+        eventually(lambda: reader.inspect().waiters)
+        with pytest.raises(Deadlock):
+            reader.acquire()
+
+
+def test_threads_that_share_a_lock_object_release_their_own_grants(either, name):
+    permit = either.lock(name, of=2)
+    with permit:
+        second = background(permit.__enter__).result(PATIENCE)
+    assert [holder.token for holder in permit.inspect().holders] == [second.token]
+    permit.__exit__(None, None, None)
+    assert is_free(either, name)
+
+
+def test_a_block_may_release_early(db, name):
+    async def main():
+        async with aio.Client() as client, client.lock(name) as held:
+            await held.release()
+            assert not await client.lock(name).check_token(held.token)
+
+    with db.lock(name) as held:
+        held.release()
+        asyncio.run(main())
+
+
+def test_decorated_coroutines_and_generators_run_under_the_lock(db, name):
+    async def coroutine():
+        return db.lock(name).check_token(aio.current().token)
+
+    def generator():
+        yield db.lock(name).check_token(tenure.current().token)
+
+    assert asyncio.run(db.locked(name)(coroutine)())
+    assert list(db.locked(name)(generator)()) == [True]
+    for lazy in (lambda: coroutine(), contextlib.contextmanager(generator)):
+        with pytest.raises(TypeError):
+            db.locked(name)(lazy)()
+
+
+def test_holders_are_named_and_tokens_can_be_checked(either, name):
+    process = f"{socket.gethostname()}:{os.getpid()}"
+    lock = either.lock(name, wait=0)
+    with lock as held:
+        assert [holder.name for holder in lock.inspect().holders] == [process]
+        assert lock.check_token(held.token) and lock.token_floor() <= held.token
+        with pytest.raises(Busy, match=process):
+            lock.acquire()
+    assert not lock.check_token(held.token) and lock.token_floor() > held.token
+
+
+def test_elections_have_a_time_limit_and_a_stop(either, name):
+    first = either.election(name)
+    second = either.election(name)
+    leading = background(first.run, lambda term: term.lost.wait())
+    eventually(lambda: first.is_leader)
+    with pytest.raises(Busy):
+        second.lead(wait=0.1).stand()
+    assert not second.candidates()
+
+    waiting = background(second.run, lambda _: pytest.fail("elected"))
+    eventually(second.candidates)
+    for election, running in ((second, waiting), (first, leading)):
+        election.stop()
+        running.result(PATIENCE)
+    eventually(lambda: not first.leader())
+
+
+def test_a_drained_instance_receives_no_traffic(either, name):
+    with either.register(name, port=1) as instance:
+        resolver = either.resolve(name)
+        assert resolver.all
+        instance.drain(30)
+        eventually(lambda: not resolver.all)
+        instance.undrain()
+        eventually(lambda: resolver.all)
