@@ -25,7 +25,7 @@ from .runner import Runner, select
 
 CLIENTS = HERE.parent.parent
 #: Runs of at least this many seconds must cover every feasible pair, even on a slow machine.
-COVERING_SECONDS = 900
+COVERING_SECONDS = 1800
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -43,7 +43,7 @@ async def receive(reader: asyncio.StreamReader) -> Message:
     raise ConnectionError("the connection was closed without a response")
 
 
-async def call_once(port: int, path: str, request: Message, limit: float = 5) -> Message | None:
+async def call_once(port: int, path: str, request: Message, limit: float = 10) -> Message | None:
     """Return the first message of the response, or `None` if the outcome is unknown."""
     try:
         async with send(port, path, request) as reader:

@@ -58,7 +58,7 @@ async def slow_stop(action: str, mode: str, kind: str, episode: Episode) -> None
     """A holder acknowledges when its code has stopped: not earlier, and long before its TTL ends."""
     resource = episode.resource(mode)
     client = await episode.client(kind, ttl=LONG_TTL)
-    holder = await episode.hold(resource, client, linger=LONG_TTL, scoped=action == "kill")
+    holder = await episode.hold(resource, client, linger=LONG_TTL, scoped=action in ("kill", "close"))
     successor = await enqueue_successor(episode, resource)
 
     if action == "close":
@@ -146,12 +146,12 @@ async def late_request(mode: str, kind: str, episode: Episode) -> None:
 
 async def failed_release(mode: str, kind: str, episode: Episode) -> None:
     """A release fails during an outage that the session survives. It is retried."""
-    client = await episode.client(kind, ttl=20, timeout=2 * episode.attempt)
+    client = await episode.client(kind, ttl=20, timeout=1 + episode.attempt)
     holder = await episode.hold(episode.resource(mode), client)
 
     await client.inject("reset")
     holder.order("finish")
-    await asyncio.sleep(5 * episode.attempt)
+    await asyncio.sleep(3 + 2 * episode.attempt)
 
 
 async def reconnect_waiter(kind: str, episode: Episode) -> None:

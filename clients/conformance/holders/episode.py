@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any, Callable
 
-from .drivers import DRIVERS, CliClient, Client, Driver, Job, LibraryClient
+from .drivers import CliClient, Client, Driver, Job, LibraryClient
 from .history import Finding, History, Request, assume
 from .members import Cluster
 from .proxy import Link
@@ -18,7 +18,7 @@ from .resources import Entry, Resource
 from .waiting import attempts
 
 #: A TTL that outlasts every wait, so that no expiry hides a missing release.
-LONG_TTL = 90
+LONG_TTL = 120
 SERIALS = itertools.count(1)
 
 Script = Callable[["Episode"], Awaitable[None]]
@@ -60,7 +60,7 @@ class Episode:
 
     async def client(self, kind: str = "", ttl: int = 20, timeout: int = 10, private: bool = False) -> Client:
         """Connect a client, by default of a random kind. A private one has its own process."""
-        kind = kind or self.random.choice([one for one in DRIVERS if one in self.setup.commands])
+        kind = kind or self.random.choice(list(self.setup.commands))
         link = Link()
         await link.listen(self.random.sample(self.cluster.ports, len(self.cluster.ports)))
         name = f"{kind}-{next(SERIALS)}"

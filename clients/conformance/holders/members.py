@@ -77,6 +77,7 @@ class Cluster:
             f"--listen-peer-urls=http://127.0.0.1:{self.peer_ports[member]}",
             f"--initial-advertise-peer-urls={peers[member]}",
             "--initial-cluster=" + ",".join(f"m{one}={peers[one]}" for one in MEMBERS),
+            "--heartbeat-interval=200",
             "--log-segment-bytes=8MiB",
             *flags,
         ]

@@ -149,8 +149,10 @@ class Link:
     def close(self) -> None:
         self.heal()
         self.inject("reset")
+
+        # A closed client may retry for a while. It must not reach the next user of these ports.
         for listener in self.listeners:
-            listener.close()
+            asyncio.get_running_loop().call_later(30, listener.close)
 
     async def serve(self, target: int, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         # Before Python 3.12, asyncio logs an error for each handler that is cancelled at exit.

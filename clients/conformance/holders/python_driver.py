@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 import time
+import weakref
 from typing import Any
 
 import tenure
@@ -120,7 +121,7 @@ class Driver:
     def __init__(self, blocking: bool) -> None:
         self.blocking = blocking
         self.clients: dict[str, Any] = {}
-        self.jobs: dict[str, Job] = {}
+        self.jobs: weakref.WeakValueDictionary[str, Job] = weakref.WeakValueDictionary()
         self.tasks: dict[str, asyncio.Task[None]] = {}
         self.foreground: queue.SimpleQueue[Job] = queue.SimpleQueue()
 
@@ -131,7 +132,11 @@ class Driver:
 
         async for line in commands:
             command = json.loads(line)
-            getattr(self, command["op"])(command)
+            self.tasks = {name: task for name, task in self.tasks.items() if not task.done()}
+            if command["op"] in ("open", "close", "start"):
+                getattr(self, command["op"])(command)
+            elif job := self.jobs.get(command["job"]):
+                getattr(self, command["op"])(job)
         os._exit(0)
 
     def open(self, command: dict[str, Any]) -> None:
@@ -156,15 +161,14 @@ class Driver:
         else:
             threading.Thread(target=job.run_blocking, daemon=True).start()
 
-    def finish(self, command: dict[str, Any]) -> None:
-        job = self.jobs[command["job"]]
+    def finish(self, job: Job) -> None:
         job.command["linger"] = 0
         job.stop_at = 0
 
-    def cancel(self, command: dict[str, Any]) -> None:
-        job = self.jobs[command["job"]]
+    def cancel(self, job: Job) -> None:
         if not self.blocking:
-            self.tasks[command["job"]].cancel()
+            if task := self.tasks.get(job.command["job"]):
+                task.cancel()
         elif job.command["foreground"]:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
         else:

@@ -21,7 +21,10 @@ from .recovery import forced_recovery
 from .schedule import CLIENT_FAULTS, Pair, Schedule
 from .scheduled import FAULT_SECONDS, Outage, Play
 
-ATTEMPTS = 5
+ATTEMPTS = 8
+#: While a read takes longer than this many seconds, only `MIN_CONCURRENCY` episodes run.
+SLOW_READ = 0.1
+MIN_CONCURRENCY = 4
 EPISODES_PER_OUTAGE = 6
 #: Seconds. Bounds an episode whose own waits have failed to.
 EPISODE_LIMIT = 600
@@ -50,6 +53,8 @@ class Runner:
         self.outcomes: Counter[str] = Counter()
         self.findings: list[Finding] = []
         self.failed = asyncio.Event()
+        self.running: Counter[Cluster] = Counter()
+        self.admission = asyncio.Lock()
         self.feasible: set[Pair] = set()
         self.covered: set[Pair] = set()
 
@@ -58,10 +63,25 @@ class Runner:
         self.failed.set()
         print(*(f"FAILED {name}: {finding}" for finding in findings), timeline, sep="\n", flush=True)
 
+    async def admit(self, cluster: Cluster) -> None:
+        """Wait until a cluster can take another episode. In an overloaded one, sessions only expire."""
+        if not self.running[cluster]:
+            return
+
+        async with self.admission:
+            while self.running[cluster] >= MIN_CONCURRENCY:
+                await asyncio.sleep(SLOW_READ)
+                began = now()
+                await cluster.call("locks/inspect", name="probe")
+                if now() - began < SLOW_READ:
+                    return
+                await asyncio.sleep(0.5)
+
     async def judge(self, episode: Episode, script: Awaitable[None]) -> str:
         """Run an episode to its end and check it. Return why it was inconclusive, if it was."""
         findings = []
         doubt = ""
+        self.running[episode.cluster] += 1
         try:
             doubt = await asyncio.wait_for(complete(episode, script), EPISODE_LIMIT)
         except Finding as finding:
@@ -69,6 +89,7 @@ class Runner:
         except (Refused, asyncio.TimeoutError) as error:
             findings.append(Finding("error", repr(error)))
         finally:
+            self.running[episode.cluster] -= 1
             findings = check(episode.history) + findings
             if findings:
                 self.report(episode.name, findings, episode.history.timeline())
@@ -86,6 +107,7 @@ class Runner:
             return
 
         for attempt in range(1, ATTEMPTS + 1):
+            await self.admit(cluster)
             episode = Episode(self.setup, cluster, f"{name}.{attempt}", attempt)
             if not (doubt := await self.judge(episode, script(episode))):
                 return
@@ -113,15 +135,15 @@ class Runner:
         scripts = iter(directed_scripts(list(self.setup.commands)).items())
         rounds = self.rounds(cluster, CLIENT_SCHEDULE, CLIENT_FAULTS, 1)
 
-        async def work(number: int) -> None:
-            await asyncio.sleep(number / 10)
+        async def work() -> None:
             for name, script in scripts:
                 await self.direct(cluster, name, script)
             for (play,) in rounds:
+                await self.admit(cluster)
                 await self.play(play)
 
         await cluster.heal()
-        await asyncio.gather(*map(work, range(concurrency)))
+        await asyncio.gather(*(work() for _ in range(concurrency)))
         # Reports a member that has exited by itself.
         await cluster.heal()
 

@@ -9,7 +9,7 @@ from typing import Callable
 from .history import Finding
 
 #: Seconds. Only the requested sleeps count, so the limit stretches when the machine stalls.
-PATIENCE = 40
+PATIENCE = 60
 #: Seconds by the clock, for attempts that are slow themselves.
 HARD_LIMIT = 180
 

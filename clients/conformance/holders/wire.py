@@ -80,14 +80,20 @@ class Caller:
         return await self.resource.cluster.call("sessions/beat", sessions=[self.session], report=True)
 
     @contextlib.asynccontextmanager
-    async def waiting(self, **fields: object) -> AsyncIterator[asyncio.StreamReader]:
+    async def waiting(self, **fields: object) -> AsyncIterator[Awaitable[Message]]:
         """Wait in the queue with a call that is dropped at the end of the block."""
         request = self.request(wait_ms=FOREVER * 1000, **fields)
         async with send(self.resource.cluster.port(), "/v1/locks/acquire", request) as reader:
-            async for _ in attempts("stuck", f"{self.owner} never joined the queue"):
-                if await self.entry():
-                    break
-            yield reader
+            response = asyncio.create_task(receive(reader))
+            try:
+                async for _ in attempts("stuck", f"{self.owner} never joined the queue"):
+                    if response.done():
+                        raise Finding("error", f"the call did not wait: {response.result()}")
+                    if await self.entry():
+                        break
+                yield response
+            finally:
+                response.cancel()
 
 
 def vouches(renewal: Message, grant: Entry) -> bool:
@@ -110,7 +116,7 @@ async def refused(call: Awaitable[Message], reason: str, rule: str) -> None:
 
 
 async def barrier(action: str, mode: str, episode: Episode) -> None:
-    """A holder keeps renewing and never acknowledges. Its successor waits for exactly its last TTL."""
+    """A holder keeps renewing and never acknowledges. Its successor waits out the last vouched TTL."""
     resource = episode.resource(mode)
     ttl = 4 * episode.attempt
     successor = await Caller.open(resource.exclusively(), SUCCESSOR)
@@ -188,7 +194,7 @@ async def leave_while_waiting(episode: Episode) -> None:
         await episode.cluster.call(
             "locks/leave", names=[lock.name], session_id=waiter.session, owner_id="waiter"
         )
-        await refused(receive(call), "ACQUISITION_ENDED", "revived")
+        await refused(call, "ACQUISITION_ENDED", "revived")
 
 
 async def deposed_untracked(episode: Episode) -> None:
@@ -265,7 +271,7 @@ async def reduced_capacity(episode: Episode) -> None:
     async with (await Caller.open(semaphore, "waiter")).waiting() as call:
         await semaphore.set_capacity(1)
         await semaphore.call("locks/release", **grant.identity())
-        await refused(receive(call), "CAPACITY_MISMATCH", "capacity")
+        await refused(call, "CAPACITY_MISMATCH", "capacity")
 
 
 async def keep_place(acquisition_id: int, episode: Episode) -> None:
