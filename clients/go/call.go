@@ -22,6 +22,8 @@ const (
 	attemptTimeout = 3 * time.Second
 	// outagePause separates two calls of a waiter that outlasts an outage.
 	outagePause = 100 * time.Millisecond
+	// redialInterval limits how often errors of a member cause a new connection to it.
+	redialInterval = time.Second
 	// unansweredMax is how long a member is kept whose callers all give up before it responds.
 	unansweredMax = 500 * time.Millisecond
 )
@@ -158,19 +160,19 @@ func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error 
 		}
 	}
 
-	text := failed.text
 	if silent {
-		text = errSilent.text
+		failed = &fault{errSilent.text, failed.mayBeDone}
 	}
-	// Behind a load balancer, only a new connection leads away from a member that is cut off. The
-	// end of a stream is no sign of that, as proxies cut idle ones.
-	suspect := silent || !lasting || !failed.mayBeDone
-	c.pool.leave(route, silent || suspect && route.since.elapsed() >= unansweredMax)
-	failed = &fault{route.address + ": " + text, failed.mayBeDone}
+	failed = &fault{route.address + ": " + failed.text, failed.mayBeDone}
 	c.log(slog.LevelDebug, "request failed", "error", failed)
+
+	// The end of a stream says little about its member, as proxies cut idle ones.
+	suspect := silent || !lasting || !failed.mayBeDone
 	if suspect {
 		c.setState(nil, StateSuspended, failed)
 	}
+	// Behind a load balancer, only a new connection leads away from a member that has no quorum.
+	c.pool.leave(route, silent || suspect && route.since.elapsed() >= redialInterval)
 	return failed
 }
 
@@ -178,7 +180,7 @@ func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error 
 // the server may notice that first.
 func expired(ctx context.Context) bool {
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < time.Millisecond {
-		<-ctx.Done()
+		sleep(ctx, outagePause)
 	}
 	return ctx.Err() != nil
 }

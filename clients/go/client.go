@@ -103,11 +103,15 @@ func Dialing(options ...grpc.DialOption) Option {
 func Open(endpoints string, options ...Option) (*Client, error) {
 	s := settings{
 		timeout: 10 * time.Second, ttl: 15 * time.Second, idleInterval: 4 * time.Second,
-		files: tlsFiles{ca: os.Getenv("TENURE_CACERT"), cert: os.Getenv("TENURE_CERT"), key: os.Getenv("TENURE_KEY")},
+		files: tlsFiles{ca: os.Getenv("TENURE_CACERT"), cert: os.Getenv("TENURE_CERT")},
+	}
+	if s.files.cert != "" {
+		s.files.key = os.Getenv("TENURE_KEY")
 	}
 	for _, option := range options {
 		option(&s)
 	}
+
 	if s.timeout <= 0 {
 		return nil, fmt.Errorf("the timeout must be positive, got %v", s.timeout)
 	}

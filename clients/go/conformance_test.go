@@ -51,7 +51,7 @@ type standing struct {
 
 func TestConformance(t *testing.T) {
 	if os.Getenv("TENURE_FAULTS") == "" {
-		t.Skip("there are no members; clients/conformance/README.md says how to start them")
+		skip(t, "there are no members; clients/conformance/README.md says how to start them")
 	}
 	text, err := os.ReadFile("../conformance/cases.json")
 	must(t, err)

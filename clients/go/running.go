@@ -71,12 +71,11 @@ func (r *running) onThisGoroutine() []*Held {
 	return slices.Clone(r.grants[id])
 }
 
-// goroutineID returns the start of a stack trace, such as "goroutine 7". A context cannot replace it:
+// goroutineID returns the number in the first line of a stack trace. A context cannot replace it:
 // Close takes none, and nested code may use an unrelated one.
 func goroutineID() string {
 	var buffer [40]byte
-	id, _, _ := strings.Cut(string(buffer[:runtime.Stack(buffer[:], false)]), " [")
-	return id
+	return strings.Fields(string(buffer[:runtime.Stack(buffer[:], false)]))[1]
 }
 
 // enclosingKey is the context key for the grants of a client under which a function runs.

@@ -3,22 +3,16 @@ package tenure_test
 import (
 	"context"
 	"errors"
-	"os"
 	"testing"
 	"time"
 
 	tenure "example.org/tenure.git/clients/go"
-	"example.org/tenure.git/clients/go/tenuretest"
 )
 
 // open returns a client for the servers that TENURE_ENDPOINTS names, or else for one in this process.
 func open(t *testing.T, options ...tenure.Option) (context.Context, *tenure.Client) {
 	t.Helper()
-	endpoints := os.Getenv("TENURE_ENDPOINTS")
-	if endpoints == "" {
-		endpoints = tenuretest.New(t).Endpoint()
-	}
-	db, err := tenure.Open(endpoints, options...)
+	db, err := tenure.Open(cluster(t), options...)
 	must(t, err)
 	t.Cleanup(func() { must(t, db.Close()) })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

@@ -2,6 +2,7 @@ package tenuretest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -51,9 +52,29 @@ func liesIn(key, start, end []byte) bool {
 	return bytes.Compare(key, start) >= 0 && (bytes.Equal(end, []byte{0}) || bytes.Compare(key, end) < 0)
 }
 
-func (s *Server) selected(start, end []byte) []*etcd.KeyValue {
+// keysAt returns the keys as of a revision, or the current ones for 0.
+func (s *Server) keysAt(revision int64) map[string]*etcd.KeyValue {
+	if revision == 0 {
+		return s.keys
+	}
+
+	keys := map[string]*etcd.KeyValue{}
+	for _, event := range s.events {
+		switch pair := event.GetKv(); {
+		case pair.GetModRevision() > revision:
+			return keys
+		case event.GetType() == etcd.Event_DELETE:
+			delete(keys, string(pair.GetKey()))
+		default:
+			keys[string(pair.GetKey())] = pair
+		}
+	}
+	return keys
+}
+
+func selected(keys map[string]*etcd.KeyValue, start, end []byte) []*etcd.KeyValue {
 	var found []*etcd.KeyValue
-	for _, pair := range s.keys {
+	for _, pair := range keys {
 		if liesIn(pair.GetKey(), start, end) {
 			found = append(found, pair)
 		}
@@ -63,7 +84,7 @@ func (s *Server) selected(start, end []byte) []*etcd.KeyValue {
 }
 
 func (s *Server) keysIn(in *etcd.RangeRequest) (proto.Message, error) {
-	found := s.selected(in.GetKey(), in.GetRangeEnd())
+	found := selected(s.keysAt(in.GetRevision()), in.GetKey(), in.GetRangeEnd())
 	out := &etcd.RangeResponse{Header: s.header(), Count: int64(len(found)), Kvs: found}
 	if limit := int(in.GetLimit()); limit > 0 && limit < len(found) {
 		out.Kvs, out.More = found[:limit], true
@@ -114,10 +135,11 @@ func (s *Server) run(in *etcd.TxnRequest, revision int64) (*etcd.TxnResponse, er
 			s.write(string(put.GetKey()), string(put.GetValue()), put.GetLease(), revision)
 			done.Response = &etcd.ResponseOp_ResponsePut{ResponsePut: &etcd.PutResponse{}}
 		case *etcd.RequestOp_RequestDeleteRange:
-			for _, pair := range s.selected(request.RequestDeleteRange.GetKey(), request.RequestDeleteRange.GetRangeEnd()) {
+			found := selected(s.keys, request.RequestDeleteRange.GetKey(), request.RequestDeleteRange.GetRangeEnd())
+			for _, pair := range found {
 				s.remove(string(pair.GetKey()), revision)
 			}
-			done.Response = &etcd.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: &etcd.DeleteRangeResponse{}}
+			done.Response = &etcd.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: &etcd.DeleteRangeResponse{Deleted: int64(len(found))}}
 		case *etcd.RequestOp_RequestTxn:
 			inner, err := s.run(request.RequestTxn, revision)
 			if err != nil {
@@ -125,7 +147,7 @@ func (s *Server) run(in *etcd.TxnRequest, revision int64) (*etcd.TxnResponse, er
 			}
 			done.Response = &etcd.ResponseOp_ResponseTxn{ResponseTxn: inner}
 		case *etcd.RequestOp_RequestRange:
-			found := s.selected(request.RequestRange.GetKey(), request.RequestRange.GetRangeEnd())
+			found := selected(s.keys, request.RequestRange.GetKey(), request.RequestRange.GetRangeEnd())
 			done.Response = &etcd.ResponseOp_ResponseRange{ResponseRange: &etcd.RangeResponse{Kvs: found}}
 		}
 		out.Responses = append(out.Responses, done)
@@ -133,21 +155,30 @@ func (s *Server) run(in *etcd.TxnRequest, revision int64) (*etcd.TxnResponse, er
 	return out, nil
 }
 
-// holds judges the conditions that this package's client makes: a revision or a value that is equal.
+// holds evaluates a condition on a single key.
 func (s *Server) holds(compare *etcd.Compare) bool {
 	known := s.keys[string(compare.GetKey())]
-	switch compare.GetTarget() {
-	case etcd.Compare_CREATE:
-		return known.GetCreateRevision() == compare.GetCreateRevision()
-	case etcd.Compare_MOD:
-		return known.GetModRevision() == compare.GetModRevision()
-	case etcd.Compare_VALUE:
-		return known != nil && bytes.Equal(known.GetValue(), compare.GetValue())
-	case etcd.Compare_VERSION:
-		return known.GetVersion() == compare.GetVersion()
-	default:
-		return known.GetLease() == compare.GetLease()
+	if known == nil && compare.GetTarget() == etcd.Compare_VALUE {
+		return false
 	}
+
+	order := map[etcd.Compare_CompareTarget]int{
+		etcd.Compare_CREATE:  cmp.Compare(known.GetCreateRevision(), compare.GetCreateRevision()),
+		etcd.Compare_MOD:     cmp.Compare(known.GetModRevision(), compare.GetModRevision()),
+		etcd.Compare_VALUE:   bytes.Compare(known.GetValue(), compare.GetValue()),
+		etcd.Compare_VERSION: cmp.Compare(known.GetVersion(), compare.GetVersion()),
+		etcd.Compare_LEASE:   cmp.Compare(known.GetLease(), compare.GetLease()),
+	}[compare.GetTarget()]
+
+	switch compare.GetResult() {
+	case etcd.Compare_GREATER:
+		return order > 0
+	case etcd.Compare_LESS:
+		return order < 0
+	case etcd.Compare_NOT_EQUAL:
+		return order != 0
+	}
+	return order == 0
 }
 
 func (s *Server) watch(ctx context.Context, in *etcd.WatchRequest, send func(proto.Message) error) error {
@@ -155,7 +186,7 @@ func (s *Server) watch(ctx context.Context, in *etcd.WatchRequest, send func(pro
 	place := 0
 	for {
 		var events []*etcd.Event
-		if !s.until(ctx, nil, func() bool {
+		if !s.untilChange(ctx, send, &etcd.WatchResponse{}, func() bool {
 			events, place = s.events[place:], len(s.events)
 			events = slices.DeleteFunc(slices.Clone(events), func(event *etcd.Event) bool {
 				kv := event.GetKv()
@@ -165,10 +196,8 @@ func (s *Server) watch(ctx context.Context, in *etcd.WatchRequest, send func(pro
 		}) {
 			return nil
 		}
-		for _, event := range events {
-			if err := send(&etcd.WatchResponse{Events: []*etcd.Event{event}}); err != nil {
-				return err
-			}
+		if err := send(&etcd.WatchResponse{Events: events}); err != nil {
+			return err
 		}
 	}
 }
@@ -176,9 +205,10 @@ func (s *Server) watch(ctx context.Context, in *etcd.WatchRequest, send func(pro
 func (s *Server) grant(in *etcd.LeaseGrantRequest) (proto.Message, error) {
 	id, ttl := in.GetID(), time.Duration(in.GetTTL())*time.Second
 	if id == 0 {
-		id = int64(7000 + len(s.events) + len(s.sessions))
+		s.leaseCount++
+		id = 7000 + s.leaseCount
 	}
-	s.sessions[id] = &session{ttl, s.now + ttl}
+	s.sessions[id] = &session{ttl, s.now + ttl, map[int64]bool{}, map[int64]*wire.Revocation{}}
 	return &etcd.LeaseGrantResponse{ID: id, TTL: in.GetTTL()}, nil
 }
 
@@ -195,13 +225,13 @@ func (s *Server) keepAlive(in *etcd.LeaseKeepAliveRequest) (proto.Message, error
 func (s *Server) open(in *wire.OpenSessionRequest) (proto.Message, error) {
 	granted, _ := s.grant(&etcd.LeaseGrantRequest{TTL: in.GetTtl()})
 	id := granted.(*etcd.LeaseGrantResponse).GetID()
-	return &wire.OpenSessionResponse{Session: &wire.Session{Id: id, Ttl: in.GetTtl()}}, nil
+	return &wire.OpenSessionResponse{Session: &wire.Session{Id: id, Ttl: in.GetTtl()}, TracksAcquisitions: true}, nil
 }
 
 func (s *Server) beat(in *wire.BeatRequest) (proto.Message, error) {
-	out := &wire.BeatResponse{}
+	out := &wire.BeatResponse{TracksAcquisitions: true}
 	for _, id := range in.GetSessions() {
-		out.Beats = append(out.Beats, &wire.Beat{Session: id, Ttl: s.renew(id)})
+		out.Beats = append(out.Beats, &wire.Beat{Session: id, Ttl: s.renew(id), Report: s.report(id)})
 	}
 	return out, nil
 }
@@ -224,16 +254,10 @@ func (s *Server) endSession(id int64) {
 	if s.sessions[id] == nil {
 		return
 	}
-	delete(s.sessions, id)
-	for _, queues := range []map[string]*queue{s.locks, s.elections} {
-		for _, queue := range queues {
-			for _, place := range queue.all() {
-				if place.session == id {
-					s.end(queue, place, "the session ended")
-				}
-			}
-		}
+	for place, q := range s.placesOf(id) {
+		s.end(q, place, "the session ended")
 	}
+	delete(s.sessions, id)
 	s.apply(func(revision int64) {
 		for key, pair := range s.keys {
 			if pair.GetLease() == id && !strings.HasPrefix(key, guardPrefix) {

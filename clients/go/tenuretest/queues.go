@@ -1,14 +1,13 @@
 package tenuretest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
@@ -28,6 +27,12 @@ type place struct {
 	value    string
 	hasEnded bool
 	why      string
+
+	acquisition int64
+	labels      map[string]string
+	asked       *wire.LockEvent_ReleaseRequested
+	// group has the places of one request, which are granted together.
+	group map[*queue]*place
 }
 
 // queue is a lock or an election.
@@ -46,7 +51,7 @@ func (s *Server) queue(queues map[string]*queue, name string) *queue {
 }
 
 func (p *place) key() string {
-	return fmt.Sprintf("%s%d/%s/%d", guardPrefix, p.session, p.owner, p.token)
+	return fmt.Sprintf("%s%s/%d/%s/%d", guardPrefix, p.lock.GetName(), p.session, p.owner, p.token)
 }
 
 func (p *place) guard() *wire.Guard {
@@ -57,24 +62,29 @@ func (p *place) guard() *wire.Guard {
 	return &wire.Guard{Token: p.token, Compare: compare, Text: fmt.Sprintf("%s=%d", p.key(), p.token)}
 }
 
-// stand returns the place of a caller, who joins the queue if he has none.
+// stand returns the place of a caller, which joins the queue if it has none.
 func (s *Server) stand(q *queue, wanted *place) (*place, error) {
+	session := s.sessions[wanted.session]
+	if session == nil {
+		return nil, errSessionGone
+	}
+	if wanted.acquisition != 0 && session.ended[wanted.acquisition] {
+		return nil, errAcquisitionEnded
+	}
+
 	for _, place := range q.all() {
 		if place.session == wanted.session && place.owner == wanted.owner {
 			return place, nil
 		}
 	}
-	if s.sessions[wanted.session] == nil {
-		refusal, _ := status.New(codes.NotFound, "the session is over").WithDetails(&errdetails.ErrorInfo{Reason: "SESSION_GONE"})
-		return nil, refusal.Err()
-	}
+	wanted.group[q] = wanted
 	q.waiting = append(q.waiting, wanted)
-	s.serve()
 	return wanted, nil
 }
 
 func (s *Server) end(q *queue, ended *place, why string) {
 	ended.hasEnded, ended.why = true, why
+	s.sessions[ended.session].ended[ended.acquisition] = true
 	is := func(place *place) bool { return place == ended }
 	q.holders, q.waiting = slices.DeleteFunc(q.holders, is), slices.DeleteFunc(q.waiting, is)
 	q.past = append(q.past, ended)
@@ -86,21 +96,40 @@ func (s *Server) end(q *queue, ended *place, why string) {
 
 // serve grants what is free, in the order of the requests.
 func (s *Server) serve() {
-	for _, queues := range []map[string]*queue{s.locks, s.elections} {
-		for _, q := range queues {
-			slices.SortStableFunc(q.waiting, func(a, b *place) int {
-				return int(b.campaign.GetPriority() - a.campaign.GetPriority())
-			})
-			for len(q.waiting) > 0 && q.fits(q.waiting[0]) {
-				next := q.waiting[0]
-				q.waiting, q.holders = q.waiting[1:], append(q.holders, next)
-				q.epoch++
-				next.epoch, next.value, next.token = q.epoch, next.campaign.GetValue(), s.revision+1
-				s.apply(func(revision int64) { s.write(next.key(), "", 0, revision) })
-			}
-		}
+	queues := slices.AppendSeq(slices.Collect(maps.Values(s.locks)), maps.Values(s.elections))
+	for slices.ContainsFunc(queues, s.grantNext) {
+		// One grant may allow another, in any queue.
 	}
 	s.notify()
+}
+
+// grantNext grants the first request of a queue, and returns false if it has to wait.
+func (s *Server) grantNext(first *queue) bool {
+	if len(first.waiting) == 0 {
+		return false
+	}
+	slices.SortStableFunc(first.waiting, func(a, b *place) int {
+		return cmp.Or(
+			cmp.Compare(b.campaign.GetPriority(), a.campaign.GetPriority()),
+			cmp.Compare(b.campaign.GetRank(), a.campaign.GetRank()),
+		)
+	})
+	group := first.waiting[0].group
+	for q, next := range group {
+		if slices.Index(q.waiting, next) != 0 || !q.fits(next) {
+			return false
+		}
+	}
+
+	s.apply(func(revision int64) {
+		for q, next := range group {
+			q.waiting, q.holders = q.waiting[1:], append(q.holders, next)
+			q.epoch++
+			next.epoch, next.value, next.token = q.epoch, next.campaign.GetValue(), revision
+			s.write(next.key(), "", 0, revision)
+		}
+	})
+	return true
 }
 
 // fits tells whether a request can be granted beside the holders.
@@ -118,9 +147,13 @@ func (q *queue) fits(next *place) bool {
 
 func (s *Server) acquire(ctx context.Context, in *wire.AcquireLockRequest, send func(proto.Message) error) error {
 	var places []*place
+	group := map[*queue]*place{}
 	s.lock.Lock()
 	for _, lock := range in.GetLocks() {
-		wanted := &place{session: in.GetSessionId(), owner: in.GetOwnerId(), lock: lock}
+		wanted := &place{
+			session: in.GetSessionId(), owner: in.GetOwnerId(), lock: lock,
+			acquisition: in.GetAcquisitionId(), labels: in.GetLabels(), group: group,
+		}
 		one, err := s.stand(s.queue(s.locks, lock.GetName()), wanted)
 		if err != nil {
 			s.lock.Unlock()
@@ -128,32 +161,80 @@ func (s *Server) acquire(ctx context.Context, in *wire.AcquireLockRequest, send 
 		}
 		places = append(places, one)
 	}
+	s.serve()
 	s.lock.Unlock()
+
 	var limit <-chan time.Time
 	if in.WaitMs != nil {
 		limit = time.After(time.Duration(in.GetWaitMs()) * time.Millisecond)
 	}
-	granted := s.until(ctx, limit, func() bool {
+	s.until(ctx, limit, func() bool {
 		return !slices.ContainsFunc(places, func(place *place) bool { return place.token == 0 && !place.hasEnded })
 	})
-	out := &wire.AcquireLockResponse{Outcome: wire.AcquireLockResponse_GRANTED}
-	if !granted {
-		out.Outcome = wire.AcquireLockResponse_QUEUED
-		if !in.GetKeepPlace() {
-			out.Outcome = wire.AcquireLockResponse_BUSY
-			s.lock.Lock()
-			for number, lock := range in.GetLocks() {
-				s.end(s.locks[lock.GetName()], places[number], "it did not wait")
-			}
-			s.lock.Unlock()
-		}
-		return send(out)
-	}
-	for number, lock := range in.GetLocks() {
-		one := places[number]
-		out.Grants = append(out.Grants, &wire.LockGrant{Name: lock.GetName(), Token: one.token, Guard: one.guard()})
+
+	out, err := s.acquired(places, in.GetKeepPlace())
+	if err != nil {
+		return err
 	}
 	return send(out)
+}
+
+// acquired returns the response to a request that has finished waiting.
+func (s *Server) acquired(places []*place, keepPlace bool) (*wire.AcquireLockResponse, error) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	defer s.serve()
+
+	out := &wire.AcquireLockResponse{Outcome: wire.AcquireLockResponse_GRANTED}
+	for _, one := range places {
+		name := one.lock.GetName()
+		switch {
+		case one.hasEnded:
+			return nil, errAcquisitionEnded
+		case one.token != 0:
+			out.Grants = append(out.Grants, &wire.LockGrant{Name: name, Token: one.token, Guard: one.guard()})
+			continue
+		case keepPlace:
+			out.Outcome = wire.AcquireLockResponse_QUEUED
+		default:
+			out.Outcome = wire.AcquireLockResponse_BUSY
+			s.end(s.locks[name], one, "it did not wait")
+		}
+		if out.GetObstacle().GetHolderCount() == 0 {
+			out.Obstacle = s.summary(name)
+		}
+	}
+	return out, nil
+}
+
+func (s *Server) summary(name string) *wire.LockSummary {
+	q := s.queue(s.locks, name)
+	summary := &wire.LockSummary{Name: name, HolderCount: int64(len(q.holders)), WaiterCount: int64(len(q.waiting))}
+	for _, holder := range q.holders {
+		summary.Capacity = holder.lock.GetCapacity()
+		summary.PermitsUsed += holder.lock.GetPermits()
+		summary.Holders = append(summary.Holders, &wire.LockHolder{
+			SessionId: holder.session, OwnerId: holder.owner, Token: holder.token,
+			Mode: holder.lock.GetMode(), Permits: holder.lock.GetPermits(), Labels: holder.labels,
+		})
+	}
+	return summary
+}
+
+func (s *Server) inspect(in *wire.InspectLockRequest) (proto.Message, error) {
+	summary := s.summary(in.GetName())
+	out := &wire.InspectLockResponse{Header: s.header(), Lock: summary, Holders: summary.GetHolders()}
+	for _, waiter := range s.locks[in.GetName()].waiting {
+		out.Waiters = append(out.Waiters, &wire.LockWaiter{
+			SessionId: waiter.session, OwnerId: waiter.owner, Locks: []*wire.LockSpec{waiter.lock}, Labels: waiter.labels,
+		})
+	}
+	return out, nil
+}
+
+func (s *Server) checkToken(in *wire.CheckLockTokenRequest) (proto.Message, error) {
+	hasToken := func(holder *place) bool { return holder.token == in.GetToken() }
+	return &wire.CheckLockTokenResponse{Current: slices.ContainsFunc(s.queue(s.locks, in.GetName()).holders, hasToken)}, nil
 }
 
 func (s *Server) release(in *wire.ReleaseLockRequest) (proto.Message, error) {
@@ -197,11 +278,30 @@ func (s *Server) follow(ctx context.Context, in *wire.FollowLockRequest, send fu
 	return send(&wire.LockEvent{Event: &wire.LockEvent_Ended_{Ended: ended}})
 }
 
+func (s *Server) candidate(in *wire.CampaignRequest) (*place, error) {
+	defer s.serve()
+	return s.stand(s.queue(s.elections, in.GetName()), &place{
+		session: in.GetSessionId(), owner: in.GetCandidateId(), campaign: in,
+		acquisition: in.GetAcquisitionId(), group: map[*queue]*place{},
+	})
+}
+
+func (s *Server) standOnce(in *wire.CampaignRequest) (proto.Message, error) {
+	candidate, err := s.candidate(in)
+	if err != nil || candidate.token == 0 {
+		return &wire.StandResponse{Outcome: wire.StandResponse_QUEUED}, err
+	}
+	return &wire.StandResponse{Outcome: wire.StandResponse_LEADING, Term: candidate.term(), Guard: candidate.guard()}, nil
+}
+
 func (s *Server) campaign(ctx context.Context, in *wire.CampaignRequest, send func(proto.Message) error) error {
 	s.lock.Lock()
-	wanted := &place{session: in.GetSessionId(), owner: in.GetCandidateId(), campaign: in}
-	candidate, err := s.stand(s.queue(s.elections, in.GetName()), wanted)
+	candidate, err := s.candidate(in)
+	waits := err == nil && candidate.token == 0
 	s.lock.Unlock()
+	if waits {
+		err = send(&wire.CampaignEvent{Event: &wire.CampaignEvent_Waiting_{Waiting: &wire.CampaignEvent_Waiting{}}})
+	}
 	if err != nil {
 		return err
 	}
@@ -222,8 +322,15 @@ func (s *Server) campaign(ctx context.Context, in *wire.CampaignRequest, send fu
 }
 
 func (p *place) term() *wire.ElectionTerm {
-	leader := &wire.Candidate{Id: p.owner, SessionId: p.session}
-	return &wire.ElectionTerm{Epoch: p.epoch, Token: p.token, Leader: leader, Value: p.value}
+	leader := &wire.Candidate{
+		Id: p.owner, SessionId: p.session, Value: p.campaign.GetValue(),
+		Priority: p.campaign.GetPriority(), Rank: p.campaign.GetRank(), Labels: p.campaign.GetLabels(),
+	}
+	term := &wire.ElectionTerm{Epoch: p.epoch, Token: p.token, Leader: leader, Value: p.value}
+	if p.hasEnded {
+		term.End = wire.ElectionTerm_RESIGNED
+	}
+	return term
 }
 
 func (s *Server) leader(in *wire.ElectionLeaderRequest) (proto.Message, error) {
@@ -231,7 +338,23 @@ func (s *Server) leader(in *wire.ElectionLeaderRequest) (proto.Message, error) {
 	if len(q.holders) == 0 {
 		return &wire.ElectionLeaderResponse{Vacant: true}, nil
 	}
-	return &wire.ElectionLeaderResponse{Term: q.holders[0].term()}, nil
+
+	out := &wire.ElectionLeaderResponse{Term: q.holders[0].term()}
+	for _, candidate := range q.waiting {
+		out.Candidates = append(out.Candidates, candidate.term().GetLeader())
+	}
+	return out, nil
+}
+
+func (s *Server) history(in *wire.ElectionHistoryRequest) (proto.Message, error) {
+	q := s.queue(s.elections, in.GetName())
+	out := &wire.ElectionHistoryResponse{}
+	for _, leader := range slices.Backward(slices.Concat(q.past, q.holders)) {
+		if leader.token != 0 && (in.GetBeforeEpoch() == 0 || leader.epoch < in.GetBeforeEpoch()) {
+			out.Terms = append(out.Terms, leader.term())
+		}
+	}
+	return out, nil
 }
 
 func (s *Server) observe(ctx context.Context, in *wire.ElectionObserveRequest, send func(proto.Message) error) error {
@@ -239,7 +362,7 @@ func (s *Server) observe(ctx context.Context, in *wire.ElectionObserveRequest, s
 	for first := true; ; first = false {
 		var leader *place
 		var events []*wire.ElectionEvent
-		if !s.until(ctx, nil, func() bool {
+		if !s.untilChange(ctx, send, &wire.ElectionEvent{}, func() bool {
 			q := s.queue(s.elections, in.GetName())
 			leader = nil
 			if len(q.holders) > 0 {

@@ -26,7 +26,8 @@ func (s *Server) heartbeat(in *wire.HeartbeatRequest) (proto.Message, error) {
 		result := &wire.HeartbeatResult{Outcome: wire.HeartbeatResult_NOT_REGISTERED}
 		key := [2]string{beat.GetService(), beat.GetId()}
 		if known := s.instances[key]; known != nil {
-			s.instances[key] = &wire.Instance{Registration: known.GetRegistration(), Weight: known.GetWeight(), Health: beat.GetHealth()}
+			s.instances[key] = proto.CloneOf(known)
+			s.instances[key].Health = beat.GetHealth()
 			result.Outcome = wire.HeartbeatResult_ALIVE
 		}
 		out.Results = append(out.Results, result)
@@ -41,15 +42,28 @@ func (s *Server) deregister(in *wire.DeregisterRequest) (proto.Message, error) {
 	return &wire.DeregisterResponse{Outcome: wire.DeregisterResponse_DEREGISTERED}, nil
 }
 
+// setInstance starts or ends a drain.
+func (s *Server) setInstance(in *wire.SetInstanceRequest) (proto.Message, error) {
+	key := [2]string{in.GetService(), in.GetId()}
+	if s.instances[key] == nil {
+		return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_NOT_REGISTERED}, nil
+	}
+
+	s.instances[key] = proto.CloneOf(s.instances[key])
+	s.instances[key].Drain = in.GetDrain()
+	s.notify()
+	return &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_SET}, nil
+}
+
 func (s *Server) instancesOf(ctx context.Context, in *wire.WatchInstancesRequest, send func(proto.Message) error) error {
 	told := -1
 	for {
 		var found []*wire.Instance
-		if !s.until(ctx, nil, func() bool {
+		if !s.untilChange(ctx, send, &wire.WatchInstancesResponse{}, func() bool {
 			found = nil
 			for key, instance := range s.instances {
 				able := instance.GetHealth() == wire.Health_HEALTH_PASSING || instance.GetHealth() == wire.Health_HEALTH_WARNING
-				if key[0] == in.GetServices().GetService() && able {
+				if key[0] == in.GetServices().GetService() && able && instance.GetDrain() == nil {
 					found = append(found, instance)
 				}
 			}

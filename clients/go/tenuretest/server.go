@@ -32,18 +32,24 @@ type Server struct {
 	endpoint string
 	lock     sync.Mutex
 	// changed is closed and replaced at every change.
-	changed   chan struct{}
-	now       time.Duration
-	revision  int64
-	keys      map[string]*etcd.KeyValue
-	events    []*etcd.Event
-	sessions  map[int64]*session
-	locks     map[string]*queue
-	elections map[string]*queue
-	instances map[[2]string]*wire.Instance
+	changed    chan struct{}
+	now        time.Duration
+	revision   int64
+	leaseCount int64
+	keys       map[string]*etcd.KeyValue
+	events     []*etcd.Event
+	sessions   map[int64]*session
+	locks      map[string]*queue
+	elections  map[string]*queue
+	instances  map[[2]string]*wire.Instance
 }
 
-type session struct{ ttl, end time.Duration }
+type session struct {
+	ttl, end time.Duration
+	// ended and revoked are indexed by acquisition ID.
+	ended   map[int64]bool
+	revoked map[int64]*wire.Revocation
+}
 
 // New starts a server, which stops when the test ends.
 func New(t testing.TB) *Server {
@@ -91,16 +97,6 @@ func (s *Server) Advance(span time.Duration) {
 	s.serve()
 }
 
-// BreakLock ends the lock of whoever holds it, as an operator can.
-func (s *Server) BreakLock(name, reason string) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	for _, place := range append([]*place{}, s.queue(s.locks, name).holders...) {
-		s.end(s.locks[name], place, reason)
-	}
-	s.serve()
-}
-
 type method func(grpc.ServerStream) error
 
 // unary makes a method of a function that is called under the lock.
@@ -139,31 +135,38 @@ func following[T any, M interface {
 
 func (s *Server) methods() map[string]method {
 	return map[string]method{
-		"/etcdserverpb.KV/Range":             unary(s, s.keysIn),
-		"/etcdserverpb.KV/Put":               unary(s, s.put),
-		"/etcdserverpb.KV/DeleteRange":       unary(s, s.delete),
-		"/etcdserverpb.KV/Txn":               unary(s, s.txn),
-		"/etcdserverpb.Watch/Watch":          following(s.watch),
-		"/etcdserverpb.Lease/LeaseGrant":     unary(s, s.grant),
-		"/etcdserverpb.Lease/LeaseRevoke":    unary(s, s.revoke),
-		"/etcdserverpb.Lease/LeaseKeepAlive": unary(s, s.keepAlive),
-		"/tenure.v1.Sessions/Open":           unary(s, s.open),
-		"/tenure.v1.Sessions/Beat":           unary(s, s.beat),
-		"/tenure.v1.Sessions/Close":          unary(s, s.close),
-		"/tenure.v1.Locks/Acquire":           following(s.acquire),
-		"/tenure.v1.Locks/Release":           unary(s, s.release),
-		"/tenure.v1.Locks/Leave":             unary(s, s.leave),
-		"/tenure.v1.Locks/Follow":            following(s.follow),
-		"/tenure.v1.Elections/Campaign":      following(s.campaign),
-		"/tenure.v1.Elections/Leader":        unary(s, s.leader),
-		"/tenure.v1.Elections/Observe":       following(s.observe),
-		"/tenure.v1.Elections/Proclaim":      unary(s, s.proclaim),
-		"/tenure.v1.Elections/Resign":        unary(s, s.resign),
-		"/tenure.v1.Elections/Withdraw":      unary(s, s.withdraw),
-		"/tenure.v1.Registry/Register":       unary(s, s.register),
-		"/tenure.v1.Registry/Beat":           unary(s, s.heartbeat),
-		"/tenure.v1.Registry/Deregister":     unary(s, s.deregister),
-		"/tenure.v1.Registry/Watch":          following(s.instancesOf),
+		"/etcdserverpb.KV/Range":              unary(s, s.keysIn),
+		"/etcdserverpb.KV/Put":                unary(s, s.put),
+		"/etcdserverpb.KV/DeleteRange":        unary(s, s.delete),
+		"/etcdserverpb.KV/Txn":                unary(s, s.txn),
+		"/etcdserverpb.Watch/Watch":           following(s.watch),
+		"/etcdserverpb.Lease/LeaseGrant":      unary(s, s.grant),
+		"/etcdserverpb.Lease/LeaseRevoke":     unary(s, s.revoke),
+		"/etcdserverpb.Lease/LeaseKeepAlive":  unary(s, s.keepAlive),
+		"/tenure.v1.Sessions/Open":            unary(s, s.open),
+		"/tenure.v1.Sessions/Beat":            unary(s, s.beat),
+		"/tenure.v1.Sessions/Close":           unary(s, s.close),
+		"/tenure.v1.Sessions/Follow":          following(s.followSession),
+		"/tenure.v1.Sessions/EndAcquisitions": unary(s, s.endAcquisitions),
+		"/tenure.v1.Locks/Inspect":            unary(s, s.inspect),
+		"/tenure.v1.Locks/CheckToken":         unary(s, s.checkToken),
+		"/tenure.v1.Locks/Acquire":            following(s.acquire),
+		"/tenure.v1.Locks/Release":            unary(s, s.release),
+		"/tenure.v1.Locks/Leave":              unary(s, s.leave),
+		"/tenure.v1.Locks/Follow":             following(s.follow),
+		"/tenure.v1.Elections/Campaign":       following(s.campaign),
+		"/tenure.v1.Elections/Stand":          unary(s, s.standOnce),
+		"/tenure.v1.Elections/History":        unary(s, s.history),
+		"/tenure.v1.Elections/Leader":         unary(s, s.leader),
+		"/tenure.v1.Elections/Observe":        following(s.observe),
+		"/tenure.v1.Elections/Proclaim":       unary(s, s.proclaim),
+		"/tenure.v1.Elections/Resign":         unary(s, s.resign),
+		"/tenure.v1.Elections/Withdraw":       unary(s, s.withdraw),
+		"/tenure.v1.Registry/Register":        unary(s, s.register),
+		"/tenure.v1.Registry/Beat":            unary(s, s.heartbeat),
+		"/tenure.v1.Registry/Deregister":      unary(s, s.deregister),
+		"/tenure.v1.Registry/SetInstance":     unary(s, s.setInstance),
+		"/tenure.v1.Registry/Watch":           following(s.instancesOf),
 	}
 }
 
@@ -191,6 +194,16 @@ func (s *Server) until(ctx context.Context, limit <-chan time.Time, holds func()
 			return false
 		}
 	}
+}
+
+// untilChange is like until for a stream, and sends a heartbeat every five seconds meanwhile.
+func (s *Server) untilChange(ctx context.Context, send func(proto.Message) error, heartbeat proto.Message, holds func() bool) bool {
+	for !s.until(ctx, time.After(5*time.Second), holds) {
+		if ctx.Err() != nil || send(heartbeat) != nil {
+			return false
+		}
+	}
+	return true
 }
 
 func (s *Server) header() *etcd.ResponseHeader { return &etcd.ResponseHeader{Revision: s.revision} }

@@ -1,0 +1,263 @@
+// Proxies, dead connections, restarts, restores, authentication and TLS.
+
+package tenure_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	tenure "example.org/tenure.git/clients/go"
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+	"example.org/tenure.git/clients/go/tenuretest"
+)
+
+func TestProxiesCarryManyStreamsAndLargeMessages(t *testing.T) {
+	for proxy := range proxies {
+		t.Run(proxy, func(t *testing.T) {
+			ctx, server := t.Context(), start(t)
+			db := connect(t, server.behind(proxy))
+			held := acquire(t, db.Lock("job"))
+			waiter := background(func() error { return db.Lock("job").Do(ctx, nothing) })
+			var watches []<-chan tenure.Change
+			for range 140 {
+				changes, _ := collect(db.KV().Watch(ctx, "small", 0))
+				watches = append(watches, changes)
+			}
+
+			server.kill()
+			server.run("http")
+			awaitWaiters(t, db.Lock("job"), 1)
+			must(t, held.Release())
+			must(t, next(t, waiter))
+			revision := put(t, db, "small", "")
+			for _, changes := range watches {
+				equal(t, next(t, changes).Revision, revision)
+			}
+
+			for key := range 6 {
+				put(t, db, fmt.Sprint("large/", key), strings.Repeat("x", 900_000))
+			}
+			pairs, err := db.KV().List(ctx, "large/")
+			must(t, err)
+			equal(t, len(pairs), 6)
+			changes, _ := collect(db.KV().WatchAll(ctx, "large/", revision))
+			for _, pair := range pairs {
+				equal(t, next(t, changes).Key, pair.Key)
+			}
+
+			if _, err = db.KV().Put(ctx, "huge", strings.Repeat("x", 1_200_000)); proxy == "nginx" {
+				mentions(t, err, "client_max_body_size")
+			} else {
+				must(t, err)
+			}
+		})
+	}
+}
+
+// deadConnection discards what it receives once its flag is set.
+type deadConnection struct {
+	net.Conn
+	dead *atomic.Bool
+}
+
+func (c deadConnection) Read(buffer []byte) (int, error) {
+	for {
+		if count, err := c.Conn.Read(buffer); err != nil || !c.dead.Load() {
+			return count, err
+		}
+	}
+}
+
+// freezable returns an option, and the function that silences the connections made so far.
+func freezable() (tenure.Option, func()) {
+	var dead atomic.Pointer[atomic.Bool]
+	dead.Store(new(atomic.Bool))
+	dialer := grpc.WithContextDialer(func(_ context.Context, address string) (net.Conn, error) {
+		connection, err := net.Dial("tcp", address)
+		return deadConnection{connection, dead.Load()}, err
+	})
+	return tenure.Dialing(dialer), func() { dead.Swap(new(atomic.Bool)).Store(true) }
+}
+
+func TestSilentConnectionIsReplaced(t *testing.T) {
+	for _, noticedBy := range []string{"renewal", "stream", "impatient caller"} {
+		t.Run(noticedBy, func(t *testing.T) {
+			endpoint, interval := tenuretest.New(t).Endpoint(), time.Hour
+			if noticedBy == "stream" {
+				interval = 100 * time.Millisecond
+			}
+			dialer, freeze := freezable()
+			db := connect(t, endpoint, dialer, tenure.IdleInterval(interval), tenure.TTL(3*time.Second))
+			if noticedBy == "renewal" {
+				held := acquire(t, db.Lock("job"))
+				defer func() { must(t, held.Check()) }()
+			}
+			events, _ := collect(db.Election("e").Observe(t.Context()))
+			equal(t, next(t, events).Kind, tenure.Vacant)
+
+			freeze()
+			lead(t.Context(), connect(t, endpoint).Election("e"), "a")
+			if noticedBy == "impatient caller" {
+				eventually(t, "a call succeeds", func() bool {
+					ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+					defer cancel()
+					_, err := db.KV().Get(ctx, "k")
+					return err == nil
+				})
+			}
+			equal(t, next(t, events).Leader.ID, "a")
+		})
+	}
+}
+
+func TestLeaseIsRenewed(t *testing.T) {
+	ctx, db := open(t)
+	lease, err := db.Lease(ctx, 3*time.Second)
+	must(t, err)
+
+	left := lease.Remaining()
+	eventually(t, "the remaining time grows", func() bool {
+		before := left
+		left = lease.Remaining()
+		return left > before
+	})
+}
+
+func TestIdleWatchSurvivesCompaction(t *testing.T) {
+	server := start(t)
+	var progress atomic.Int64
+	db := connect(t, server.endpoint, tenure.IdleInterval(200*time.Millisecond), filterStreams(func(message any) bool {
+		if response := message.(*etcd.WatchResponse); !response.GetCreated() {
+			progress.Store(response.GetHeader().GetRevision())
+		}
+		return true
+	}))
+	watch := db.KV().Watch(t.Context(), "quiet", 0)
+	put(t, db, "busy", "1")
+	revision := put(t, db, "busy", "2")
+	eventually(t, "the watch has progressed", func() bool { return progress.Load() >= revision })
+
+	server.cli("compact", fmt.Sprint(revision))
+	server.kill()
+	server.run("http")
+
+	changes, _ := collect(watch)
+	revision = put(t, db, "quiet", "")
+	equal(t, next(t, changes).Revision, revision)
+}
+
+func TestObserverRepeatsNothingAndMissesNoValueAfterAReconnect(t *testing.T) {
+	server := start(t)
+	dialer, freeze := freezable()
+	election := connect(t, server.endpoint).Election("e")
+	ctx, resign := context.WithCancel(t.Context())
+	terms, _ := lead(ctx, election, "a")
+	term := next(t, terms)
+	events, _ := collect(connect(t, server.endpoint, dialer, tenure.IdleInterval(100*time.Millisecond)).Election("e").Observe(t.Context()))
+	equal(t, next(t, events).Kind, tenure.Started)
+
+	for _, value := range []string{"1", "2"} {
+		freeze()
+		must(t, term.Proclaim(ctx, value))
+		equal(t, next(t, events), tenure.Event{Kind: tenure.Proclaimed, Leader: tenure.Leader{Epoch: 1, Value: value}})
+	}
+	freeze()
+	resign()
+	equal(t, next(t, events).Kind, tenure.Ended)
+	equal(t, next(t, events).Kind, tenure.Vacant)
+
+	freeze()
+	lead(t.Context(), election, "b")
+	equal(t, next(t, events).Leader.ID, "b")
+}
+
+func TestRestoreRestartsObserversAndEndsWatchesAndGrants(t *testing.T) {
+	ctx, server := t.Context(), start(t)
+	db := connect(t, server.endpoint)
+	election := db.Election("e")
+	revived := acquire(t, db.Lock("revived"))
+	server.cli("snapshot", "save", "backup")
+	must(t, revived.Release())
+	must(t, election.Lead(ctx, tenure.Candidate{}, nothing))
+	terms, former := lead(ctx, election, "former")
+	next(t, terms)
+	events, _ := collect(election.Observe(ctx))
+	equal(t, next(t, events).Leader.ID, "former")
+	_, watching := collect(db.KV().Watch(ctx, "k", 0))
+
+	server.kill()
+	must(t, os.RemoveAll(filepath.Join(server.directory, "data")))
+	server.cli(append([]string{"snapshot", "restore", "backup"}, server.identity()...)...)
+	server.run("http")
+
+	mentions(t, next(t, former), "lost")
+	is(t, next(t, watching), tenure.ErrCompacted)
+	acquire(t, db.Lock("revived"))
+	lead(ctx, election, "present")
+	eventually(t, "the new leader is observed", func() bool { return next(t, events).Leader.ID == "present" })
+}
+
+func TestLimitedUserOutlastsItsToken(t *testing.T) {
+	server := start(t, "--auth-token-ttl=1", "--bcrypt-cost=4")
+	server.cli("user", "add", "root:example", "--role", "root")
+	server.cli("user", "add", "app:example", "--role", "app:readwrite:/app/")
+	server.cli("grant", "app", "lock", "jobs/")
+	server.cli("auth", "enable")
+	user := tenure.User("app", "example")
+	changes, _ := collect(connect(t, server.endpoint, user).KV().WatchAll(t.Context(), "/app/", 0))
+	holder := connect(t, server.endpoint, user)
+	held := acquire(t, holder.LockAll([]string{"jobs/a", "jobs/b"}))
+	mentions(t, holder.Lock("other").Do(t.Context(), nothing), "permission")
+
+	var logins atomic.Int32
+	writer := connect(t, server.endpoint, user, intercept("/Authenticate", func(call exchange) error {
+		logins.Add(1)
+		return call.pass()
+	}))
+	var idle time.Duration
+	eventually(t, "a later token has expired", func() bool {
+		// Each use extends a token.
+		time.Sleep(idle)
+		idle += 2 * time.Second
+		_, err := writer.KV().Get(t.Context(), "/app/k")
+		must(t, err)
+		return logins.Load() > 1
+	})
+	server.kill()
+	server.run("http")
+
+	revision := put(t, writer, "/app/k", "")
+	equal(t, next(t, changes).Revision, revision)
+	must(t, held.Release())
+	acquire(t, writer.Lock("jobs/b", tenure.Wait(0)))
+}
+
+func TestCAImpliesTLSAndCertificatesAreReloaded(t *testing.T) {
+	server := newServer(t)
+	files := filepath.Join(server.directory, "tenure-secure")
+	issue := func() {
+		must(t, os.RemoveAll(files))
+		server.cli("secure", "--hosts", "m=127.0.0.1")
+		server.run("https", "--client-cert-auth", "--trusted-ca-file="+files+"/ca.crt",
+			"--cert-file="+files+"/m/server.crt", "--key-file="+files+"/m/server.key")
+	}
+	issue()
+	t.Setenv("TENURE_CACERT", files+"/ca.crt")
+	t.Setenv("TENURE_CERT", files+"/root.crt")
+	t.Setenv("TENURE_KEY", files+"/root.key")
+	db := connect(t, server.endpoint)
+	put(t, db, "k", "1")
+
+	server.kill()
+	issue()
+	put(t, db, "k", "2")
+}

@@ -1,0 +1,225 @@
+// The holder protocol under lost, late and reordered messages.
+
+package tenure_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	tenure "example.org/tenure.git/clients/go"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+	"example.org/tenure.git/clients/go/tenuretest"
+)
+
+func TestRenewalsAloneReportElectionAndRevocation(t *testing.T) {
+	server := tenuretest.New(t)
+	db := connect(t, server.Endpoint(), silentStreams, tenure.TTL(3*time.Second))
+	broken, other := acquire(t, db.Lock("broken")), acquire(t, db.Lock("other"))
+	first, deposed := lead(t.Context(), db.Election("e"), "a")
+	next(t, first)
+	second, _ := lead(t.Context(), db.Election("e"), "b")
+	awaitCandidates(t, db.Election("e"), 1)
+
+	server.BreakLock("broken", "maintenance")
+	server.Depose("e", "failover")
+	server.RequestRelease("other", "deployment")
+
+	next(t, broken.Lost())
+	mentions(t, broken.Check(), "maintenance")
+	mentions(t, next(t, deposed), "failover")
+	next(t, second)
+	equal(t, next(t, other.ReleaseRequested()), "deployment")
+	must(t, other.Check())
+}
+
+func TestRevocationIsAcknowledgedOnlyAfterTheWork(t *testing.T) {
+	server := start(t)
+	db := connect(t, server.endpoint)
+	lock := db.Lock("job")
+
+	err := lock.Do(t.Context(), func(ctx context.Context, held *tenure.Locked) error {
+		server.post("/v1/locks/break", `{"name":"job","token":%d,"reason":"stuck"}`, held.Token())
+		next(t, ctx.Done())
+		_, err := connect(t, server.endpoint).Lock("job", tenure.Wait(300*time.Millisecond)).Acquire(t.Context())
+		is(t, err, tenure.ErrBusy)
+		equal(t, len(inspect(t, lock).Revoked), 1)
+		return nil
+	})
+
+	mentions(t, err, "stuck")
+	acquire(t, lock)
+}
+
+func TestKilledSessionIsAcknowledged(t *testing.T) {
+	server := start(t)
+	lock := connect(t, server.endpoint).Lock("job")
+	held := acquire(t, lock)
+
+	server.post("/v1/sessions/kill", `{"session":"%d","reason":"stuck"}`, inspect(t, lock).Holders[0].Session)
+	next(t, held.Lost())
+	mentions(t, held.Check(), "stuck")
+	equal(t, len(inspect(t, lock).Revoked), 1)
+
+	must(t, held.Release())
+	acquire(t, connect(t, server.endpoint).Lock("job"))
+}
+
+func TestCancelledAcquireHoldsNothingIfItArrivesLate(t *testing.T) {
+	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
+		ctx, cancel := context.WithCancel(t.Context())
+		var late exchange
+		db := connect(t, cluster(t), protocol, tenure.TTL(5*time.Second), interceptFirst("/Acquire", func(call exchange) error {
+			late = call
+			cancel()
+			return errCut
+		}))
+		is(t, db.Lock(t.Name()).Do(ctx, nothing), context.Canceled)
+		must(t, db.Lock(t.Name(), tenure.Wait(0)).Do(t.Context(), nothing))
+
+		_ = late.send(t.Context())
+		acquire(t, db.Lock(t.Name()))
+	})
+}
+
+func TestWorkDoesNotStartOnAnExpiredGrant(t *testing.T) {
+	server := tenuretest.New(t)
+	pause := func(call exchange) error {
+		defer server.Advance(time.Hour)
+		return call.pass()
+	}
+	db := connect(t, server.Endpoint(), silentStreams, intercept("/Acquire", pause), intercept("/Stand", pause))
+
+	_, err := db.Lock("job").Acquire(t.Context())
+	mentions(t, err, "lost")
+	terms, result := lead(t.Context(), db.Election("e"), "a")
+	mentions(t, next(t, result), "lost")
+	equal(t, len(terms), 0)
+}
+
+func TestGrantRevokedInTransitIsAcquiredAgain(t *testing.T) {
+	server := tenuretest.New(t)
+	var witness *tenure.Term
+	db := connect(t, server.Endpoint(), interceptFirst("/Acquire", func(call exchange) error {
+		err := call.pass()
+		server.BreakLock("job", "")
+		server.Depose("witness", "")
+		next(t, witness.Lost())
+		return err
+	}))
+	terms, _ := lead(t.Context(), db.Election("witness"), "a")
+	witness = next(t, terms)
+
+	held := acquire(t, db.Lock("job"))
+	current, err := db.Lock("job").CheckToken(t.Context(), held.Token())
+	must(t, err)
+	equal(t, current, true)
+}
+
+func TestReportEndsAHangingAcquire(t *testing.T) {
+	var cause error
+	db := connect(t, tenuretest.New(t).Endpoint(), interceptFirst("/Acquire", func(call exchange) error {
+		must(t, call.pass())
+		<-call.ctx.Done()
+		cause = context.Cause(call.ctx)
+		return errCut
+	}))
+
+	acquire(t, db.Lock("job"))
+	mentions(t, cause, "overdue")
+}
+
+func TestPartialLossFreesTheOtherLocks(t *testing.T) {
+	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
+		server := tenuretest.New(t)
+		db := connect(t, server.Endpoint(), protocol, tenure.TTL(2*time.Second))
+		released, dropped := acquire(t, db.LockAll([]string{"a", "b"})), acquire(t, db.LockAll([]string{"c", "d"}))
+
+		server.BreakLock("a", "")
+		server.BreakLock("c", "")
+		next(t, released.Lost())
+		next(t, dropped.Lost())
+		must(t, released.Release())
+
+		acquire(t, db.Lock("b", tenure.Wait(0)))
+		acquire(t, db.Lock("d"))
+	})
+}
+
+func TestFailedReleaseIsRetriedAndDoesNotFailTheWork(t *testing.T) {
+	bothProtocols(t, func(t *testing.T, protocol tenure.Option) {
+		var down atomic.Bool
+		db := connect(t, tenuretest.New(t).Endpoint(), protocol, failWhile(&down, ""), tenure.Timeout(time.Second))
+
+		must(t, db.Lock("job").Do(t.Context(), func(context.Context, *tenure.Locked) error {
+			down.Store(true)
+			return nil
+		}))
+		down.Store(false)
+		acquire(t, db.Lock("job"))
+	})
+}
+
+func TestFinishedAcquisitionInAReportIsEnded(t *testing.T) {
+	db := connect(t, tenuretest.New(t).Endpoint(), tenure.TTL(3*time.Second), interceptFirst("/Release", func(call exchange) error {
+		call.out.(*wire.ReleaseLockResponse).Outcome = wire.ReleaseLockResponse_RELEASED
+		return nil
+	}))
+
+	must(t, db.Lock("job").Do(t.Context(), nothing))
+	acquire(t, db.Lock("job"))
+}
+
+func TestRenewalThatCannotVouchLosesTheSession(t *testing.T) {
+	for reason, report := range map[string]*wire.SessionReport{"lost history": {Revision: 1}, "no renewal": nil} {
+		db := connect(t, tenuretest.New(t).Endpoint(), tenure.TTL(2*time.Second), intercept("Sessions/Beat", func(call exchange) error {
+			call.out.(*wire.BeatResponse).Beats = []*wire.Beat{{Ttl: 2, Report: report}}
+			return nil
+		}))
+
+		held := acquire(t, db.Lock("job"))
+		next(t, held.Lost())
+		mentions(t, held.Check(), reason)
+	}
+}
+
+func TestSessionStartsTrackingAfterAnUpgradeAndReusesItsSlot(t *testing.T) {
+	var id int64
+	db := connect(t, tenuretest.New(t).Endpoint(), tenure.TTL(3*time.Second), intercept("", func(call exchange) error {
+		err := call.pass()
+		if out, ok := call.out.(*wire.OpenSessionResponse); ok {
+			out.TracksAcquisitions = false
+		}
+		if in, ok := call.in.(*wire.AcquireLockRequest); ok {
+			id = in.GetAcquisitionId()
+		}
+		return err
+	}))
+	earlier := acquire(t, db.Lock("earlier"))
+
+	eventually(t, "a slot is used for the third time", func() bool {
+		must(t, db.Lock("job").Do(t.Context(), nothing))
+		return id%(1<<40) == 3
+	})
+	must(t, earlier.Check())
+}
+
+func TestUntrackedLeaderThatMissedItsEndStops(t *testing.T) {
+	for _, successors := range []int{0, 1} {
+		server := tenuretest.New(t)
+		election := connect(t, server.Endpoint(), untracked, filterStreams(func(message any) bool {
+			return message.(*wire.CampaignEvent).GetEnded() == nil
+		})).Election("e")
+		terms, result := lead(t.Context(), election, "a")
+		next(t, terms)
+		for range successors {
+			lead(t.Context(), election, "b")
+		}
+		awaitCandidates(t, election, successors)
+
+		server.Depose("e", "")
+		mentions(t, next(t, result), "disconnected")
+		awaitCandidates(t, election, 0)
+	}
+}
