@@ -1,6 +1,6 @@
 //! Ends tracked acquisitions: by id for their owner, or all of them when their session is killed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -118,8 +118,7 @@ impl<P: LeaseKeys> Call<'_, P> {
 
             // Waiters first, so that they are not granted what the others give up.
             items.sort_by_key(|item| matches!(item.role, Role::Holder(..) | Role::Leader));
-            let clear = |item| self.clear_one(item, kill);
-            stream::iter(items).map(Ok).try_for_each_concurrent(CONCURRENCY, clear).await?;
+            for_each_by_name(items, |item| item.name.clone(), |item| self.clear_one(item, kill)).await?;
         }
         Err(self.contended())
     }
@@ -161,8 +160,8 @@ impl<P: LeaseKeys> Call<'_, P> {
                 return Ok(());
             }
 
-            let acknowledge = |pending| self.acknowledge_one(pending);
-            stream::iter(pending).map(Ok).try_for_each_concurrent(CONCURRENCY, acknowledge).await?;
+            let name = |pending: &Pending| pending.record.revocation.clone().unwrap_or_default().name;
+            for_each_by_name(pending, name, |pending| self.acknowledge_one(pending)).await?;
         }
         Err(self.contended())
     }
@@ -213,4 +212,26 @@ impl<P: LeaseKeys> Call<'_, P> {
         Failure::contended(format!("the acquisitions of session {:x} change too fast; retry", self.session))
             .into()
     }
+}
+
+/// Handles items of different names concurrently, and items of one name in order, because their
+/// transactions would conflict.
+async fn for_each_by_name<T, E, F: Future<Output = Result<(), E>>>(
+    items: Vec<T>,
+    name: impl Fn(&T) -> String,
+    handle: impl Fn(T) -> F,
+) -> Result<(), E> {
+    let mut groups: BTreeMap<String, Vec<T>> = BTreeMap::new();
+    for item in items {
+        groups.entry(name(&item)).or_default().push(item);
+    }
+
+    let handle = &handle;
+    let in_order = |group: Vec<T>| async move {
+        for item in group {
+            handle(item).await?;
+        }
+        Ok(())
+    };
+    stream::iter(groups.into_values()).map(Ok).try_for_each_concurrent(CONCURRENCY, in_order).await
 }

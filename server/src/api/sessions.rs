@@ -205,7 +205,12 @@ impl Sessions for SessionService {
         let KillSessionRequest { session, reason: why, by, skip_delay } = request.into_inner();
         let word =
             Ended { session, reason: why, by, skip_delay, unix_ms: self.here.unix_ms(), ..Ended::default() };
-        let killed = acquisitions::kill(&*here, &Root::server(), self.here.unused_lease(), &word).await;
+
+        // In a task of its own, so that a cancelled call does not leave the session half killed.
+        let store = here.into_owned();
+        let kill =
+            async move { acquisitions::kill(&store, &Root::server(), store.unused_lease(), &word).await };
+        let killed = tokio::spawn(kill).await.map_err(|_| reason::stopping())?;
         let killed = killed.map_err(reason::of)?;
 
         let max_wait_s = revocation::session_wait_s(&self.here, &Root::server(), session).await;
