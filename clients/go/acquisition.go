@@ -36,6 +36,8 @@ type acquisition struct {
 
 	// token is 0 until the grant has arrived. It is written under the session's lock.
 	token int64
+	// used: the application has got the grant.
+	used bool
 	// stoppedWaiting signals a report that does not list the acquisition as waiting.
 	stoppedWaiting chan struct{}
 	// asked delivers requests to release or hand over; lastAsked filters their repetitions.
@@ -45,7 +47,7 @@ type acquisition struct {
 	// release gives a valid grant back, and returns true if that has ended the acquisition.
 	release func() (bool, error)
 	// leave ends the acquisition in any state.
-	leave call
+	leave func() error
 	// streams counts the streams of an untracked acquisition, which could revive it after its end.
 	streams sync.WaitGroup
 
@@ -61,7 +63,7 @@ type acquisition struct {
 // The session's lock must be held.
 func (s *Session) begin(claims []claim, leave call) *acquisition {
 	a := &acquisition{
-		session: s, claims: claims, leave: leave,
+		session: s, claims: claims,
 		stoppedWaiting: make(chan struct{}, 1), asked: make(chan string, 1),
 		tried: make(chan struct{}), finished: make(chan struct{}),
 	}
@@ -69,9 +71,11 @@ func (s *Session) begin(claims []claim, leave call) *acquisition {
 
 	if s.tracks {
 		s.track(a)
-		a.leave = s.endCall(a.id)
+		a.leave = func() error { return s.endTracked(a.id) }
+	} else {
+		leave.cleanup = true
+		a.leave = func() error { return s.client.do(context.Background(), leave) }
 	}
-	a.leave.cleanup = true
 	return a
 }
 
@@ -103,6 +107,8 @@ func (a *acquisition) accept(token int64) error {
 	if a.life.Err() != nil {
 		return errRestart
 	}
+
+	a.used = true
 	s.client.log(slog.LevelDebug, "granted", "name", a.name(), "token", token)
 	return nil
 }
@@ -172,18 +178,18 @@ func (a *acquisition) giveBack(valid bool) {
 	client := a.session.client
 	a.streams.Wait()
 
-	var done bool
+	done := a.used && a.session.missedDeadline()
 	var err error
-	if valid && a.release != nil {
+	if !done && valid && a.release != nil {
 		done, err = a.release()
 	}
 	if !done && !isOutage(err) {
-		err = client.do(context.Background(), a.leave)
+		err = a.leave()
 	}
 	if isLost(err) || err == ErrClosed {
 		err = nil
 	}
-	if err != nil && a.token != 0 {
+	if err != nil && a.used {
 		client.log(slog.LevelWarn, "release failed", "name", a.name(), "error", err)
 	}
 	a.endErr = err
@@ -191,7 +197,7 @@ func (a *acquisition) giveBack(valid bool) {
 
 	var pauses backoff
 	for isOutage(err) && a.session.atServer() > 0 && sleep(client.life, pauses.pause()) {
-		err = client.do(client.life, a.leave)
+		err = a.leave()
 	}
 	if a.id == 0 && a.attempts.uncertain {
 		a.leaveAgain()

@@ -189,7 +189,7 @@ func (c *Client) shutdown(session *Session, wasLive bool, owned []func(context.C
 	}
 
 	var err error
-	if session != nil && await(ctx, idle, session.atServer()) {
+	if session != nil && await(ctx, idle, session.atServer()) && !session.missedDeadline() {
 		if wasLive {
 			err = session.Close(ctx)
 		} else {

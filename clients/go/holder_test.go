@@ -4,6 +4,7 @@ package tenure_test
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -222,4 +223,41 @@ func TestUntrackedLeaderThatMissedItsEndStops(t *testing.T) {
 		mentions(t, next(t, result), "disconnected")
 		awaitCandidates(t, election, 0)
 	}
+}
+
+func TestSessionThatMissedItsDeadlineIsLeftToExpire(t *testing.T) {
+	endpoint := tenuretest.New(t).Endpoint()
+	db := connect(t, endpoint, tenure.TTL(2*time.Second), intercept("/Beat", func(exchange) error { return errCut }))
+
+	mentions(t, db.Lock("job").Do(t.Context(), untilCancelled(make(chan *tenure.Locked, 1))), "no renewal")
+	must(t, db.Close())
+
+	// The server's clock has not moved.
+	equal(t, inspect(t, connect(t, endpoint).Lock("job")).HolderCount, 1)
+}
+
+func TestBurstOfCancellationsSharesCalls(t *testing.T) {
+	const waiters = 150
+	var inFlight atomic.Int32
+	cancelled := make(chan struct{})
+	lock := connect(t, tenuretest.New(t).Endpoint(), intercept("/EndAcquisitions", func(call exchange) error {
+		defer inFlight.Add(-1)
+		if inFlight.Add(1) > 1 {
+			t.Error("several calls are in flight")
+		}
+		<-cancelled
+		return call.pass()
+	})).Lock("job")
+	acquire(t, lock)
+	ctx, cancel := context.WithCancel(t.Context())
+	var group sync.WaitGroup
+	for range waiters {
+		group.Go(func() { _ = lock.Do(ctx, nothing) })
+	}
+	awaitWaiters(t, lock, waiters)
+
+	cancel()
+	group.Wait()
+	close(cancelled)
+	awaitWaiters(t, lock, 0)
 }

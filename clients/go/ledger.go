@@ -15,8 +15,8 @@ import (
 const (
 	// sequenceBits is the width of the sequence number in an acquisition ID. The slot is above it.
 	sequenceBits = 40
-	// endBatchMax is the server's limit for the IDs in one EndAcquisitions.
-	endBatchMax = 1000
+	// endBatchMax limits the IDs in one EndAcquisitions, so that it fits into the time of an attempt.
+	endBatchMax = 100
 )
 
 // ledger is the part of a Session that keeps track of acquisitions, under the session's lock.
@@ -37,6 +37,16 @@ type ledger struct {
 	// floor is the greatest revision or token received.
 	floor    int64
 	sweeping bool
+	// lastBatch is the last EndAcquisitions call that was queued.
+	lastBatch *endBatch
+}
+
+// endBatch is one EndAcquisitions call. It takes more IDs until it is sent.
+type endBatch struct {
+	ids  []int64
+	sent bool
+	done chan struct{}
+	err  error
 }
 
 // claim names a lock, or an election and a candidate.
@@ -112,7 +122,7 @@ func (s *Session) verify(a *acquisition) {
 // sweep ends acquisitions that only the server still knows. After a failure, the next report lists
 // them again.
 func (s *Session) sweep(ids []int64) {
-	if err := s.client.do(s.life, s.endCall(ids...)); err != nil {
+	if err := s.endTracked(ids...); err != nil {
 		s.client.log(slog.LevelDebug, "cannot end finished acquisitions", "error", err)
 	}
 
@@ -121,9 +131,39 @@ func (s *Session) sweep(ids []int64) {
 	s.sweeping = false
 }
 
-func (s *Session) endCall(ids ...int64) call {
-	in := &wire.EndAcquisitionsRequest{Session: s.id, AcquisitionIds: ids}
-	return call{method: "/tenure.v1.Sessions/EndAcquisitions", in: in, out: &wire.EndAcquisitionsResponse{}}
+// endTracked ends acquisitions. Concurrent callers share one call at a time: the server reads the whole
+// session for each, so a burst of cancellations could otherwise starve the renewals.
+func (s *Session) endTracked(ids ...int64) error {
+	s.lock.Lock()
+	batch := s.lastBatch
+	if batch == nil || batch.sent || len(batch.ids)+len(ids) > endBatchMax {
+		batch = &endBatch{done: make(chan struct{})}
+		go s.sendAfter(s.lastBatch, batch)
+		s.lastBatch = batch
+	}
+	batch.ids = append(batch.ids, ids...)
+	s.lock.Unlock()
+
+	<-batch.done
+	return batch.err
+}
+
+func (s *Session) sendAfter(previous, batch *endBatch) {
+	defer close(batch.done)
+	if previous != nil {
+		<-previous.done
+	}
+
+	s.lock.Lock()
+	batch.sent = true
+	s.lock.Unlock()
+
+	if previous != nil && isOutage(previous.err) && s.atServer() == 0 {
+		batch.err = previous.err
+		return
+	}
+	in, out := &wire.EndAcquisitionsRequest{Session: s.id, AcquisitionIds: batch.ids}, &wire.EndAcquisitionsResponse{}
+	batch.err = s.client.do(context.Background(), call{method: "/tenure.v1.Sessions/EndAcquisitions", in: in, out: out, cleanup: true})
 }
 
 // followReports receives reports sooner than renewals would. Safety does not depend on it.

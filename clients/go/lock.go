@@ -284,9 +284,9 @@ func (l *Locked) Tokens() map[string]int64 {
 // ReleaseRequested receives a reason when another client asks for the lock. The holder decides.
 func (l *Locked) ReleaseRequested() <-chan string { return l.acquisition.asked }
 
-// Release releases this grant, and never a later one. After a loss it lets successors start without
-// waiting for the rest of the TTL. It may be called twice. If no member answers, it returns the error
-// and goes on in the background while the session lasts.
+// Release releases this grant, and never a later one. After a revocation it lets successors start
+// without waiting for the rest of the TTL. It may be called twice. If no member answers, it returns the
+// error and goes on in the background while the session lasts.
 func (l *Locked) Release() error {
 	wasValid := l.Check() == nil
 	if err := l.acquisition.endAndWait(); wasValid {

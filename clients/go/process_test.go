@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 )
 
@@ -32,11 +33,16 @@ func program(t *testing.T, name string) string {
 	return ""
 }
 
-func freeAddress(t *testing.T) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
-	defer listener.Close()
-	return listener.Addr().String()
+var portsTried atomic.Int32
+
+// freeAddress avoids ephemeral ports, which an outgoing connection can take while a server restarts.
+func freeAddress(t *testing.T) (address string) {
+	eventually(t, "a port is free", func() bool {
+		address = fmt.Sprint("127.0.0.1:", 14400+(os.Getpid()*50+int(portsTried.Add(1)))%600)
+		listener, err := net.Listen("tcp", address)
+		return err == nil && listener.Close() == nil
+	})
+	return address
 }
 
 // spawn starts a program, waits until it listens, and returns the function that kills it.

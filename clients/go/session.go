@@ -137,6 +137,10 @@ func (s *Session) deadline() deadline {
 // atServer returns the time until the server may grant to others what the session holds.
 func (s *Session) atServer() time.Duration { return s.deadline().endAt().until() }
 
+// missedDeadline reports whether the session's grants must be left to expire. A release would cancel
+// their lock delay.
+func (s *Session) missedDeadline() bool { return s.deadline().stopAt().until() == 0 }
+
 // Close ends the session at once, with everything that it holds.
 func (s *Session) Close(ctx context.Context) error {
 	s.endLife(errSessionClosed)

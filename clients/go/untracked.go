@@ -138,7 +138,7 @@ func (a *acquisition) leaveAgain() {
 	}
 
 	for _, pause := range pauses {
-		for sleep(a.session.life, pause) && isOutage(a.session.client.do(a.session.life, a.leave)) {
+		for sleep(a.session.life, pause) && isOutage(a.leave()) {
 			pause = time.Second
 		}
 	}
