@@ -163,3 +163,10 @@ def test_a_fractional_delay_is_rounded_up(proxy, name):
     with Client(proxy.endpoint) as db:
         background(db.lock(name, delay=0.5).acquire)
         assert b'"delay_s":1,' in eventually(lambda: proxy.held)[0]
+
+
+def test_a_holder_that_missed_its_deadline_does_not_cancel_the_lock_delay(proxy, other, name):
+    proxy.hold_responses = "/v1/sessions/beat"
+    with Client(proxy.endpoint, ttl=3) as db, pytest.raises(Lost), db.lock(name, delay=60) as held:
+        assert held.lost.wait(PATIENCE)
+    eventually(lambda: other.lock(name).inspect().is_delayed)

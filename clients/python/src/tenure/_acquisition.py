@@ -151,7 +151,7 @@ class Acquisition(abc.ABC):
         """End the acquisition in the background. No code may run under its grant any more."""
         if self.stopped.reason:
             return
-        if self._left_nothing:
+        if self._left_nothing or (self.token and self.session.is_overdue):
             self.discard()
             return
         self._stop()
@@ -171,10 +171,11 @@ class Acquisition(abc.ABC):
             self.ended.set("ended")
 
     def _stop(self) -> None:
-        self.loss.set("it was released")
-        self.stopped.set("stopped")
-        self._unsubscribe()
-        self._listeners.clear()
+        if not self.stopped.reason:
+            self.loss.set("it was released")
+            self.stopped.set("stopped")
+            self._unsubscribe()
+            self._listeners.clear()
         while self._tasks:
             self._tasks.pop().cancel()
 

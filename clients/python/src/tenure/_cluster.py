@@ -28,6 +28,7 @@ _CALLS_MAX = 32
 _SILENCE_MAX = 13.0
 #: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
 _STREAM_HEADERS = "Grpc-Metadata-Hasleader: true\r\nGrpc-Metadata-Tenure-Heartbeat: true\r\n"
+_JSON = json.JSONEncoder(separators=(",", ":"))
 
 
 class Cluster:
@@ -278,7 +279,7 @@ class Cluster:
 
 
 def _request(member: Pool, path: str, message: Message, token: str, headers: str = "") -> bytes:
-    body = json.dumps(message, separators=(",", ":")).encode()
+    body = _JSON.encode(message).encode()
     head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host_header}\r\nContent-Length: {len(body)}\r\n"
     if token:
         head += f"Authorization: {token}\r\n"

@@ -76,7 +76,9 @@ class _TaskBlock(Block):
         self._task: Any = acquisition.runner
         self._earlier_cancellations = self._task.cancelling() if hasattr(self._task, "cancelling") else 0
         self._was_cancelled = False
-        acquisition.loss.on_set(lambda _: schedule(acquisition.cluster.loop, self._cancel))
+        self._unsubscribe = acquisition.loss.on_set(
+            lambda _: schedule(acquisition.cluster.loop, self._cancel)
+        )
 
     def _cancel(self) -> None:
         released_itself = self.acquisition.is_released and not self.acquisition.is_running
@@ -84,6 +86,7 @@ class _TaskBlock(Block):
             self._was_cancelled = self._task.cancel()
 
     def leave(self, error: BaseException | None) -> None:
+        self._unsubscribe()
         is_only_cause = self._was_cancelled
         if self._was_cancelled and hasattr(self._task, "uncancel"):
             is_only_cause = self._task.uncancel() <= self._earlier_cancellations

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import secrets
 import socket
@@ -18,7 +19,7 @@ from . import _clock
 from ._callbacks import log
 from ._cluster import Cluster
 from ._deadline import Deadline
-from ._latch import wait_any
+from ._latch import ignore_error, wait_any
 from ._responses import Fault, Message
 from ._session import CLOSED, Session
 from .errors import Error, Lost
@@ -60,6 +61,8 @@ class HolderSession(Session):
         self._is_tracked = False
         self._slots = 0
         self._finished: list[int] = []
+        self._to_end: set[int] = set()
+        self._ending: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._negotiate(opened)
 
@@ -71,6 +74,11 @@ class HolderSession(Session):
         opened = await cluster.call("/v1/sessions/open", request, sent=sent)
         # A repeated request renews the session, so the last attempt counts.
         return HolderSession(cluster, opened, sent[-1], on_change)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the deadline has passed. Its grants must then expire, so that lock delays apply."""
+        return _clock.now() >= self.deadline.stop_at
 
     @property
     def is_idle(self) -> bool:
@@ -96,8 +104,25 @@ class HolderSession(Session):
             self._on_change()
 
     async def end_acquisitions(self, cluster: Cluster, ids: list[int]) -> None:
-        """End tracked acquisitions, whatever their state."""
-        await cluster.call("/v1/sessions/end-acquisitions", {"session": self.id, "acquisition_ids": ids})
+        """End tracked acquisitions, whatever their state.
+
+        Concurrent callers share one call, as the server reads the whole session for each.
+        """
+        self._to_end.update(ids)
+        while not self._to_end.isdisjoint(ids):
+            if self._ending is None or self._ending.done():
+                self._ending = cluster.spawn(self._end_batch(cluster))
+                self._ending.add_done_callback(ignore_error)
+            await asyncio.wait([batch := self._ending])
+            batch.result()
+
+    async def _end_batch(self, cluster: Cluster) -> None:
+        ids = list(self._to_end)[:_ENDS_PER_CALL]
+        try:
+            await cluster.call("/v1/sessions/end-acquisitions", {"session": self.id, "acquisition_ids": ids})
+        finally:
+            # After a failure, the callers decide whether to retry.
+            self._to_end.difference_update(ids)
 
     async def close(self, caller: object = None, grace: float = CLOSE_GRACE) -> None:
         """Mark all grants as lost, wait up to `grace` seconds for their blocks, and end the session.
@@ -122,7 +147,8 @@ class HolderSession(Session):
 
         for acquisition in list(self.acquisitions):
             acquisition.discard()
-        await self.cluster.call("/v1/sessions/close", {"session": self.id})
+        if not self.is_overdue:
+            await self.cluster.call("/v1/sessions/close", {"session": self.id})
 
     def _on_lost(self) -> None:
         super()._on_lost()
@@ -177,7 +203,7 @@ class HolderSession(Session):
         live = {acquisition.id for acquisition in self.acquisitions if not acquisition.stopped.reason}
         if finished := sorted(self.report.keys() - live):
             with contextlib.suppress(Error):
-                await self.end_acquisitions(self.cluster, finished[:_ENDS_PER_CALL])
+                await self.end_acquisitions(self.cluster, finished)
 
     async def _follow(self) -> None:
         request = {"session": self.id}
@@ -205,12 +231,16 @@ def describe_end(what: str, end: Message) -> str:
 
 def with_identity(labels: Mapping[str, str]) -> dict[str, str]:
     """Add the labels by which operators find this process, as far as there is room."""
+    merged = dict(labels)
+    for name, value in _identity(os.getpid()).items():
+        if value and len(merged) < _LABELS_MAX:
+            merged.setdefault(name, value)
+    return merged
+
+
+@functools.lru_cache(maxsize=1)
+def _identity(process: int) -> dict[str, str]:
     # Without the arguments, which may contain secrets.
     command = os.path.basename(sys.argv[0]) if sys.argv else ""
-    identity = {"host": socket.gethostname(), "pid": str(os.getpid()), "command": command}
-
-    merged = dict(labels)
-    for name, value in identity.items():
-        if value and len(merged) < _LABELS_MAX:
-            merged.setdefault(name, value.encode(errors="replace")[:_LABEL_BYTES_MAX].decode(errors="ignore"))
-    return merged
+    command = command.encode(errors="replace")[:_LABEL_BYTES_MAX].decode(errors="ignore")
+    return {"host": socket.gethostname(), "pid": str(process), "command": command}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
 from collections.abc import Coroutine
 from typing import Any, Callable, TypeVar
@@ -66,17 +67,25 @@ def schedule(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) ->
             loop.call_soon_threadsafe(function)
 
 
+def _wake(future: asyncio.Future[None], _reason: str = "") -> None:
+    if asyncio._get_running_loop() is not future.get_loop():
+        schedule(future.get_loop(), lambda: _wake(future))
+    elif not future.done():
+        future.set_result(None)
+
+
 async def wait_any(*latches: Latch, timeout: float = math.inf) -> bool:
     """Wait until one of the latches is set. Return false if `timeout` seconds pass first."""
     if any(latch.reason for latch in latches):
         return True
 
     loop = asyncio.get_running_loop()
-    woken = asyncio.Event()
-    subscriptions = [latch.on_set(lambda _: schedule(loop, woken.set)) for latch in latches]
-    timer = loop.call_later(max(timeout, 0), woken.set) if timeout < math.inf else None
+    woken = loop.create_future()
+    wake = functools.partial(_wake, woken)
+    subscriptions = [latch.on_set(wake) for latch in latches]
+    timer = loop.call_later(max(timeout, 0), wake) if timeout < math.inf else None
     try:
-        await woken.wait()
+        await woken
     finally:
         for unsubscribe in subscriptions:
             unsubscribe()
@@ -92,7 +101,6 @@ async def unless(work: Coroutine[Any, Any, _Result], *latches: Latch, timeout: f
     """
     done = Latch()
     task = asyncio.ensure_future(work)
-    task.add_done_callback(ignore_error)
     task.add_done_callback(lambda _: done.set("done"))
     try:
         await wait_any(done, *latches, timeout=timeout)
@@ -100,7 +108,10 @@ async def unless(work: Coroutine[Any, Any, _Result], *latches: Latch, timeout: f
             raise Interrupted
         return task.result()
     finally:
-        task.cancel()
+        if task.cancel():
+            task.add_done_callback(ignore_error)
+        else:
+            ignore_error(task)
 
 
 def ignore_error(future: asyncio.Future[Any]) -> None:
