@@ -87,6 +87,8 @@ pub(crate) enum Fault {
 const NOT_PROPOSED: [&str; 2] = ["etcdserver: no leader", "etcdserver: too many requests"];
 /// Reasons with which Tenure's own services report that a request was not proposed.
 const REASONS_NOT_PROPOSED: [&str; 3] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM"];
+/// Errors that a proxy causes if it speaks HTTP/1 to the client or to the member.
+const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-status trailer"];
 
 impl Fault {
     pub(crate) fn of(status: &Status) -> Fault {
@@ -152,10 +154,15 @@ fn root_cause(status: &Status) -> String {
 }
 
 fn lost(status: &Status) -> String {
-    match status.source() {
+    let text = match status.source() {
         Some(_) => format!("the connection broke ({})", root_cause(status)),
         None => status.message().to_owned(),
+    };
+
+    if HTTP1_SYMPTOMS.iter().any(|symptom| text.contains(symptom)) {
+        return format!("{text}; a proxy must pass gRPC (nginx: grpc_pass; HAProxy: mode tcp or proto h2)");
     }
+    text
 }
 
 /// The fields of `google.rpc.Status` that this client reads.

@@ -141,7 +141,8 @@ impl Lock {
     }
 
     /// Waits for the lock without a time limit. If the future is dropped, the client leaves the
-    /// queue.
+    /// queue. A [`Locked`] can move between tasks, so waiting for one that the caller itself keeps is
+    /// not detected as a deadlock.
     pub async fn acquire(&self) -> Result<Locked, Error> {
         match self.acquire_by(None).await? {
             Some(locked) => Ok(locked),
