@@ -142,16 +142,8 @@ impl Running {
             command.process_group(0).stdin(Stdio::from(theirs)).spawn().map_err(leash::not_spawned)?;
         let supervisor = Pid::from_child(&child);
         let held = work.held;
-        Ok(Running {
-            children,
-            signals,
-            supervisor,
-            control,
-            held,
-            grouped,
-            kill_at: Duration::MAX,
-            finished: false,
-        })
+        let kill_at = if held.is_some() { Duration::ZERO } else { Duration::MAX };
+        Ok(Running { children, signals, supervisor, control, held, grouped, kill_at, finished: false })
     }
 
     /// Waits until the command and its descendants have ended, and returns its exit code. `request`
@@ -195,8 +187,7 @@ impl Running {
                     None => return Err(Failure::lost("the command's supervisor has vanished")),
                 },
                 Lost { why, grace } = &mut loss => {
-                    let left = self.held.as_ref().map_or(grace, Held::time_to_stop);
-                    self.kill_at = self.kill_at.min(now() + grace.min(left));
+                    self.kill_at = self.kill_at.min(now().saturating_add(grace));
                     self.control.send(&Order::Until { stop: Duration::ZERO, kill: self.kill_at });
                     warn(&format!("{why}: stopping the command"));
                     lost = Some(why);

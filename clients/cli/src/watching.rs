@@ -2,7 +2,7 @@
 //! locks and services are shown as a table that is redrawn. Otherwise each change is printed on its
 //! own line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Write};
 
@@ -121,13 +121,24 @@ impl Watch {
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
         let mut whole = false;
         let mut opening = 0;
+        // Locks from before a reconnect that the new state has not listed yet.
+        let mut missing = BTreeSet::new();
         loop {
-            let told = watch.next().await?;
+            let mut told = watch.next().await?;
             if told.reset || opening != watch.openings() {
                 opening = watch.openings();
-                locks.clear();
+                missing = locks.keys().cloned().collect();
                 whole = false;
             }
+
+            for lock in &told.locks {
+                missing.remove(&lock.name);
+            }
+            if told.complete {
+                let free = |name| LockSummary { name, ..LockSummary::default() };
+                told.locks.extend(std::mem::take(&mut missing).into_iter().map(free));
+            }
+
             for lock in told.locks {
                 if !self.live() {
                     say(&match self.output {
@@ -186,13 +197,23 @@ impl Watch {
         let mut watch = client.operate().watch_instances(request);
         let mut instances: BTreeMap<String, Instance> = BTreeMap::new();
         let mut coming = BTreeMap::new();
+        let mut opening = 0;
         loop {
-            match watch.next().await?.event {
+            let event = watch.next().await?.event;
+            if matches!(event, Some(Event::Reset(_))) || opening != watch.openings() {
+                opening = watch.openings();
+                coming.clear();
+            }
+
+            match event {
                 Some(Event::SnapshotPart(part)) => {
                     coming.extend(part.instances.into_iter().map(|instance| (id(&instance), instance)));
                     continue;
                 }
                 Some(Event::SnapshotEnd(_)) => {
+                    for id in instances.keys().filter(|id| !coming.contains_key(*id)) {
+                        self.removed(id)?;
+                    }
                     instances = std::mem::take(&mut coming);
                     for instance in instances.values() {
                         self.line(instance)?;
@@ -204,12 +225,7 @@ impl Watch {
                         instances.insert(id(&instance), instance);
                     }
                     for removal in delta.removals {
-                        if !self.live() {
-                            say(&match self.output {
-                                Format::Json => output::json_line(&json!({ "removed": removal.id })),
-                                Format::Table => format!("{}  removed", output::line(&removal.id)),
-                            })?;
-                        }
+                        self.removed(&removal.id)?;
                         instances.remove(&removal.id);
                     }
                 }
@@ -218,6 +234,14 @@ impl Watch {
             if self.live() {
                 redraw(&output::table(instances::HEAD, instances.values().map(instances::row).collect()))?;
             }
+        }
+    }
+
+    fn removed(&self, id: &str) -> Result<(), Failure> {
+        match self.output {
+            _ if self.live() => Ok(()),
+            Format::Json => say(&output::json_line(&json!({ "removed": id }))),
+            Format::Table => say(&format!("{}  removed", output::line(id))),
         }
     }
 

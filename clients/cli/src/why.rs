@@ -54,7 +54,7 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
             Some(delay) => format!(
                 "The lock {name} is held by nobody, but {} was lost under it{}, and it asked that nobody have it for a while: \
                  free in {}.",
-                delay.lost_owner_id,
+                if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
                 because(&delay.reason),
                 span::left(delay.remaining_s)
             ),

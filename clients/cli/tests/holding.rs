@@ -266,3 +266,24 @@ fn a_service_is_found_while_its_command_runs() {
     assert!(!must(&["get", "services/web/", "--prefix", "--endpoints", &at]).contains("w1"));
     cluster.stop();
 }
+
+#[test]
+fn watch_reports_what_vanished_while_it_was_disconnected() {
+    let mut server = tenure_harness::Server::start();
+    let at = server.endpoint();
+    let output = tempfile::Builder::new().append(true).tempfile().unwrap();
+    let printed = |text: &str| std::fs::read_to_string(output.path()).unwrap().contains(text);
+    let _watches = ["--locks", "--service"].map(|kind| {
+        Running::with_output(&["watch", kind, "x", "--endpoints", &at], output.as_file().try_clone().unwrap())
+    });
+    let holders = [&["lock", "x"][..], &["register", "x", "--id", "w1", "--port", "80"]].map(|words| {
+        Running::start(&[words, &["--ttl", "5m", "--endpoints", &at, "--", "sleep", "1000"]].concat())
+    });
+    until("both are reported", || printed("held") && printed("w1"));
+
+    drop(holders);
+    server.kill();
+    std::fs::remove_dir_all(&server.launch.data_dir).unwrap();
+    server.restart();
+    until("both are reported as gone", || printed("free") && printed("w1  removed"));
+}
