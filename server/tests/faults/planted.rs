@@ -88,7 +88,17 @@ fn planted(bug: &str, members: usize) -> Design {
 fn build() -> PathBuf {
     let built = std::path::Path::new(env!("CARGO_BIN_EXE_tenured")).parent().expect("it lies in a directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+
+    // Cargo sets these variables for tests, and the build script of `ring` watches them. Passing
+    // them on would recompile all of its dependents, now and again in the next ordinary build.
+    let environment = std::env::vars_os().filter(|(name, _)| {
+        let name = name.to_string_lossy();
+        !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
+    });
+
     let status = Command::new(cargo)
+        .env_clear()
+        .envs(environment)
         .args(["build", "--locked", "--quiet", "--workspace", "--features", "tenured/planted"])
         .args(["--example", "tenured-planted"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
