@@ -91,7 +91,7 @@ impl Callers {
             Some(LockMode::Shared | LockMode::Permits) => {}
         }
 
-        // Nobody overtakes, so a blocked waiter ahead blocks this one too.
+        // The queue is served in order, so a blocked waiter ahead blocks this one too.
         let capacity = state.lock.map_or(0, |lock| lock.capacity);
         let place = state.waiters.iter().position(|queued| queued.owner_id == waiter.owner);
         Ok(place.map(|place| {

@@ -38,6 +38,8 @@ pub const CALLS: &[Call] = &[
             "server/src/transport/tls/",
             // Reads the operator's keys for JSON Web Tokens.
             "server/src/credentials/jwt.rs",
+            // Reads a client's certificates again when they are renewed.
+            "clients/rust/src/tls.rs",
             // Reads the configuration file for `config`.
             "server/src/main.rs",
             // Reads what the operating system reports about this process.
