@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from .drivers import MULTI_LOCK_DRIVERS, Job
+from .drivers import MULTI_LOCK_DRIVERS, Client, Job
 from .episode import LONG_TTL, Episode, Script
-from .history import Request, assume, now, require
-from .resources import REVOCATIONS, SUCCESSOR, Resource
-from .waiting import attempts
+from .history import Event, Request, assume, now, require
+from .resources import CERTAIN, REVOCATIONS, SUCCESSOR, Resource
+from .waiting import attempts, until
 
 #: Seconds that a violation gets to show itself where the right behaviour has no visible effect.
 WINDOW = 2
@@ -87,6 +87,21 @@ async def asked_then_broken(kind: str, episode: Episode) -> None:
     await holder.reaches("lost", rule="never-told")
 
 
+async def expired_with_delay(kind: str, episode: Episode) -> None:
+    """A holder that missed its deadline sends no release, which would cancel its lock delay."""
+    lock = episode.resource("exclusive")
+    holder = await episode.hold(lock, await episode.client(kind, ttl=3 * episode.attempt), delay=4)
+    successor = await enqueue_successor(episode, lock)
+
+    await holder.client.inject("hold-responses")
+    await holder.reaches("lost", "asked", rule="never-told")
+    holder.client.heal()
+    await successor.running()
+
+    end = holder.saw("tick")[-1].until + holder.request.delay * CERTAIN
+    episode.history.events.append(Event(now(), "", "delay", holder.saw("enter")[0].token + 1, end, lock.name))
+
+
 async def stale_grant(mode: str, kind: str, episode: Episode) -> None:
     """Waiters are paused, granted and replaced. When they read their grants, no code starts."""
     client = await episode.client(kind, ttl=5 * episode.attempt, private=True)
@@ -106,11 +121,51 @@ async def stale_grant(mode: str, kind: str, episode: Episode) -> None:
     for waiter in waiters:
         await episode.listed(waiter, granted=True)
 
-    for resource in resources:
-        await episode.hold(resource, other, candidate=SUCCESSOR)
-    for waiter in waiters:
-        episode.history.note("unread", job=waiter.id)
-    client.heal()
+    await replace_and_resume(episode, waiters, other)
+
+
+async def pause_before_responses(episode: Episode, mode: str, kind: str, freeze: bool) -> list[Job]:
+    """Return the jobs of a paused client whose sockets contain their grants."""
+    client = await episode.client(kind, ttl=4 * episode.attempt, private=True)
+    await episode.hold(episode.resource("exclusive", "-other"), client)
+
+    await client.inject("hold-responses")
+    names = [f"{episode.name}-{number}" for number in range(8)]
+    jobs = [client.start(Request((name,), mode, scoped=True, freeze=freeze)) for name in names]
+    await asyncio.gather(*map(episode.listed, jobs))
+    await client.inject("pause-driver")
+    assume(not any(job.saw("done") for job in jobs), "the session expired before the pause")
+
+    client.link.heal()
+    return jobs
+
+
+async def stale_response(mode: str, kind: str, episode: Episode) -> None:
+    """Like `stale_grant`, but the response to the first request already carries the grant."""
+    jobs = await pause_before_responses(episode, mode, kind, freeze=False)
+    await replace_and_resume(episode, jobs, await episode.client(kind))
+
+
+async def blocked_loop(kind: str, episode: Episode) -> None:
+    """One job blocks the event loop when the others are about to start, so no timer can stop them."""
+    jobs = await pause_before_responses(episode, "exclusive", kind, freeze=True)
+    other = await episode.client(kind)
+    # Lets the proxy deliver all responses, so that the client reads them together.
+    await asyncio.sleep(0.1)
+    jobs[0].client.heal()
+
+    await until(lambda: any(job.saw("enter", "done") for job in jobs), "stuck", "no job started")
+    assume(any(job.saw("enter") for job in jobs), "the session expired before a job started")
+    await replace_and_resume(episode, [job for job in jobs if not job.saw("enter")], other)
+
+
+async def replace_and_resume(episode: Episode, paused: list[Job], other: Client) -> None:
+    for successor in [other.start(Request(job.request.names, job.request.mode)) for job in paused]:
+        await successor.running()
+
+    for job in paused:
+        episode.history.note("unread", job=job.id)
+    paused[0].client.heal()
     await episode.agree()
 
 
@@ -232,9 +287,14 @@ def scripts(kind: str) -> dict[str, Script]:
             table[f"slow-stop-{action}-{noun}"] = partial(slow_stop, action, mode)
         for by_mode in (stale_grant, cancelled, late_request, failed_release, contention):
             table[f"{by_mode.__name__}-{noun}"] = partial(by_mode, mode)
+        # The CLI could not open its session while responses are held.
+        if kind != "cli":
+            table[f"stale-response-{noun}"] = partial(stale_response, mode)
 
-    for script in (asked_then_broken, reconnect_waiter, reconnect_holder, same_candidate):
+    for script in (asked_then_broken, expired_with_delay, reconnect_waiter, reconnect_holder, same_candidate):
         table[script.__name__] = partial(script)
+    if kind == "asyncio":
+        table["blocked-loop"] = partial(blocked_loop)
     if kind in MULTI_LOCK_DRIVERS:
         table["partial-loss"] = partial(partial_loss)
     return {f"{kind}/{name.replace('_', '-')}": partial(script, kind) for name, script in table.items()}

@@ -50,6 +50,8 @@ class Request:
     scoped: bool = False
     #: Blocking Python: run in the main thread, which a cancellation can interrupt.
     foreground: bool = False
+    #: Python: the first such job to start its code pauses the whole process.
+    freeze: bool = False
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ import tenure
 import tenure.aio
 
 TICK = 0.1
+has_frozen = threading.Event()
 
 
 def now() -> float:
@@ -58,6 +59,10 @@ class Job:
         self.emit("enter", token=held.token)
         subscribe = held.on_handover if self.command["mode"] == "term" else held.on_release_requested
         subscribe(lambda _: self.emit("asked"))
+
+        if self.command["freeze"] and not has_frozen.is_set():
+            has_frozen.set()
+            signal.raise_signal(signal.SIGSTOP)
 
     def tick(self, held: Any) -> bool:
         """Check the handle, and return whether the work continues."""
