@@ -10,7 +10,7 @@ if [ ! -x "$tools/bin/pytest" ]; then
   rm -rf "$tools"
   python3 -m venv "$tools"
   "$tools/bin/pip" install --quiet ruff==0.17.8 mypy==2.5.0 pytest==9.2.0 \
-    "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" >&2
+    "eventlet==0.41.4" "gevent==26.9.0" "uvloop==0.24.0" "psycopg[binary]==3.3.11" "tooz==9.2.0" >&2
 fi
 .ci/postgres.sh
 .ci/install.sh nginx haproxy

@@ -55,6 +55,22 @@ def test_gevent(other, name, first):
     assert is_free(other, name)
 
 
+def test_eventlet(other, name):
+    require(importlib.util.find_spec("eventlet"), "eventlet")
+    source = """
+        import warnings; warnings.simplefilter("ignore")
+        import eventlet; eventlet.monkey_patch()
+        import os, sys, threading, tenure
+        db = tenure.Client(os.environ["TENURE_ENDPOINTS"].replace("127.0.0.1", "localhost"), ttl=300)
+        called = threading.Event()
+        with db.lock(sys.argv[1]) as held:
+            held.on_lost(lambda _: (db.lock(sys.argv[1]).acquire(), called.set()))
+        called.wait()
+    """
+    run_program(source, name)
+    assert is_free(other, name)
+
+
 def test_exit_is_quiet_and_releases_everything(other, name):
     source = """
         import os, sys, threading, tenure

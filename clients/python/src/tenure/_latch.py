@@ -61,10 +61,7 @@ class Interrupted(Exception):
 def schedule(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
     """Call `function` on `loop`, from any thread, unless the loop is closed."""
     with contextlib.suppress(RuntimeError):
-        if asyncio._get_running_loop() is loop:
-            loop.call_soon(function)
-        else:
-            loop.call_soon_threadsafe(function)
+        loop.call_soon_threadsafe(function)
 
 
 def _wake(future: asyncio.Future[None], _reason: str = "") -> None:

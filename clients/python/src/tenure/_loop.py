@@ -18,6 +18,8 @@ _THREAD = "tenure"
 
 #: By process and thread. Inherited loops share kernel objects with the parent, so they are never closed.
 _loops: dict[tuple[int, str], asyncio.AbstractEventLoop] = {}
+#: The running loop cannot identify its thread: under eventlet, all green threads see it.
+_thread_ids: dict[tuple[int, str], int] = {}
 #: Set when the interpreter exits.
 exiting = Latch()
 
@@ -29,9 +31,7 @@ def is_started() -> bool:
 
 def can_run() -> bool:
     """Return whether the caller can wait for the loop, whose thread stops during finalization."""
-    if sys.is_finalizing():
-        return False
-    return not is_started() or asyncio._get_running_loop() is not _loops[os.getpid(), _THREAD]
+    return not sys.is_finalizing() and _thread_ids.get((os.getpid(), _THREAD)) != threading.get_ident()
 
 
 def _current(thread: str) -> asyncio.AbstractEventLoop:
@@ -40,7 +40,9 @@ def _current(thread: str) -> asyncio.AbstractEventLoop:
         # Bypasses the application's event loop policy, whose loops may not survive a fork.
         loop = asyncio.SelectorEventLoop(_threads.original("selectors", "DefaultSelector")())
         _threads.start_native(thread, lambda: _serve(loop))
-        if _loops.setdefault(key, loop) is not loop:
+        if _loops.setdefault(key, loop) is loop:
+            loop.call_soon_threadsafe(lambda: _thread_ids.setdefault(key, threading.get_ident()))
+        else:
             loop.call_soon_threadsafe(loop.stop)
     return _loops[key]
 
