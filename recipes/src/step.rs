@@ -78,9 +78,7 @@ impl Step {
 
     /// Writes an empty value, unless the transaction already writes the key.
     pub fn touch(&mut self, key: Vec<u8>, lease: i64) {
-        let writes_key =
-            |op: &RequestOp| matches!(&op.request, Some(Request::RequestPut(put)) if put.key == key);
-        if !self.success.iter().any(writes_key) {
+        if !self.puts(&key) {
             self.put(key, &(), lease);
         }
     }
@@ -89,6 +87,11 @@ impl Step {
     pub fn attach(&mut self, key: Vec<u8>, lease: i64) {
         let put = PutRequest { key: key.into(), lease, ignore_value: true, ..PutRequest::default() };
         self.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
+    }
+
+    /// Adds a transaction whose conditions apply only to its own changes.
+    pub fn nest(&mut self, step: Step) {
+        self.success.push(RequestOp { request: Some(Request::RequestTxn(step.txn())) });
     }
 
     pub fn delete(&mut self, key: Vec<u8>) {
@@ -106,6 +109,13 @@ impl Step {
     }
 
     pub async fn run<P: Primitives>(self, primitives: &P) -> Result<Ran, Failure> {
+        // Reads of different revisions can show one owner as holder and as waiter. The conditions
+        // would fail, but the store refuses such a transaction before it checks them.
+        let contradicts = |op: &RequestOp| matches!(&op.request, Some(Request::RequestDeleteRange(delete)) if self.puts(&delete.key));
+        if self.success.iter().any(contradicts) {
+            return Ok(Ran::Overtaken);
+        }
+
         ran(primitives.txn(self.txn()).await)
     }
 
@@ -123,6 +133,10 @@ impl Step {
 
     pub fn txn(self) -> TxnRequest {
         TxnRequest { compare: self.compare, success: self.success, failure: Vec::new() }
+    }
+
+    fn puts(&self, key: &[u8]) -> bool {
+        self.success.iter().any(|op| matches!(&op.request, Some(Request::RequestPut(put)) if put.key == key))
     }
 
     fn compare(&mut self, key: Vec<u8>, target: CompareTarget, operand: TargetUnion) {

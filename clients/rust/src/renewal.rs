@@ -25,8 +25,6 @@ use crate::session::{Life, Loss, sessions};
 const FOLLOW_DELAY: Duration = Duration::from_millis(20);
 /// Interval of the report stream's heartbeats.
 const FOLLOW_HEARTBEAT: Duration = Duration::from_secs(5);
-/// The server's limit of ids per `EndAcquisitions`.
-const END_BATCH_MAX: usize = 1_000;
 /// Minimum time between two attempts to end leftovers.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -178,9 +176,8 @@ async fn sweep(life: &Life) -> Infallible {
         });
         let (revision, ids) = leftovers.await;
 
-        let batches = ids.chunks(END_BATCH_MAX).map(|batch| life.end_acquisitions(batch.to_vec()));
-        match futures::future::try_join_all(batches).await {
-            Ok(_) => swept_revision = revision,
+        match life.end_acquisitions(ids).await {
+            Ok(()) => swept_revision = revision,
             Err(error) => tracing::debug!(%error, "cannot end finished acquisitions"),
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;

@@ -6,7 +6,7 @@
 //! work it was for. A holder's safety does not depend on that task being scheduled in time, because
 //! [`Session::state`] reads the clock itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -32,6 +32,8 @@ use crate::{lease, nesting, renewal};
 const CLOSE_GRACE: Duration = Duration::from_secs(5);
 /// The server's limit of labels per session, lock or candidate.
 const LABELS_MAX: usize = 32;
+/// The server's limit of ids per `EndAcquisitions`.
+const END_BATCH_MAX: usize = 1_000;
 
 /// The state of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +109,10 @@ pub(crate) struct Life {
     /// Signals changes of the ledger.
     changed: watch::Sender<()>,
     closed_on_server: AtomicBool,
+    /// Acquisitions whose end the server has not confirmed.
+    ids_to_end: Mutex<BTreeSet<i64>>,
+    /// Held by the caller that sends them.
+    end_turn: tokio::sync::Mutex<()>,
 }
 
 impl Session {
@@ -148,6 +154,8 @@ impl Session {
                 opened.is_some_and(|opened| opened.tracks_acquisitions),
             )),
             needs_reports: Notify::new(),
+            ids_to_end: Mutex::default(),
+            end_turn: tokio::sync::Mutex::default(),
             running: watch::Sender::new(()),
             runtime: tokio::runtime::Handle::current(),
             changed: watch::Sender::new(()),
@@ -280,10 +288,22 @@ impl Life {
         self.closed_on_server.load(Ordering::Relaxed)
     }
 
-    pub async fn end_acquisitions(&self, acquisition_ids: Vec<i64>) -> Result<(), Error> {
-        let request = EndAcquisitionsRequest { session: self.id, acquisition_ids };
-        let ask = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
-        self.client.call(Repeat::Harmless, request, ask).await.map(drop)
+    /// Ends acquisitions on the server. Concurrent callers share requests, because the server reads
+    /// the whole session for each one.
+    pub async fn end_acquisitions(&self, ids: Vec<i64>) -> Result<(), Error> {
+        self.ids_to_end.lock().extend(&ids);
+        let turn = tokio::time::timeout(self.client.options().request_timeout, self.end_turn.lock()).await;
+        let _turn = turn.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
+
+        while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
+            let batch: Vec<i64> = self.ids_to_end.lock().iter().copied().take(END_BATCH_MAX).collect();
+            let request = EndAcquisitionsRequest { session: self.id, acquisition_ids: batch.clone() };
+            let ask = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
+            self.client.call(Repeat::Harmless, request, ask).await?;
+
+            self.ids_to_end.lock().retain(|id| batch.binary_search(id).is_err());
+        }
+        Ok(())
     }
 
     async fn close_on_server(&self) -> Result<(), Error> {

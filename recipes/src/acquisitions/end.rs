@@ -22,6 +22,8 @@ use crate::{check, session};
 pub const IDS_MAX: usize = 1_000;
 /// Maximum number of passes. Another one is needed if an acquisition changed its state meanwhile.
 const PASSES_MAX: usize = 64;
+/// Leaves room, within the 128 operations of a transaction, for the keys of a waiter for 8 locks.
+const WAITERS_PER_TXN: usize = 96;
 
 /// Ends the acquisitions with these ids in any state, including ones that have not started yet.
 pub async fn end<P: LeaseKeys>(
@@ -117,32 +119,52 @@ impl<P: LeaseKeys> Call<'_, P> {
             }
 
             // Waiters first, so that they are not granted what the others give up.
-            items.sort_by_key(|item| matches!(item.role, Role::Holder(..) | Role::Leader));
+            self.delete_waiters(&items).await?;
+
+            // Each queue that has lost waiters is reconciled once.
+            let mut queues = BTreeSet::new();
+            items.retain(|item| match &item.role {
+                Role::Waiter { keys } => {
+                    queues.insert((item.name.clone(), part(self.root, &keys[0]).is_some()))
+                }
+                Role::Holder(..) | Role::Leader => true,
+            });
             for_each_by_name(items, |item| item.name.clone(), |item| self.clear_one(item, kill)).await?;
         }
         Err(self.contended())
+    }
+
+    /// Deletes the keys of waiters as an expiry would, many per transaction. One by one, a client
+    /// could abandon them faster than they are removed.
+    async fn delete_waiters(&self, items: &[Item]) -> Result<(), Failure> {
+        let mut waiters: BTreeMap<i64, Step> = BTreeMap::new();
+        for item in items {
+            let Role::Waiter { keys } = &item.role else { continue };
+            let step = waiters.entry(item.acquisition_id).or_default();
+            step.created(keys[0].clone(), item.created);
+            keys.iter().for_each(|key| step.delete(key.clone()));
+        }
+
+        let mut waiters = waiters.into_values().peekable();
+        while waiters.peek().is_some() {
+            let mut batch = Step::default();
+            waiters.by_ref().take(WAITERS_PER_TXN).for_each(|step| batch.nest(step));
+            batch.run(self.primitives).await?;
+        }
+        Ok(())
     }
 
     async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
         let Call { primitives, root, unix_ms, .. } = *self;
         let Item { acquisition_id, name, created: token, role } = item;
         match (role, kill) {
-            (Role::Waiter(place), _) => {
-                lock::abandon(primitives, root, &place, unix_ms).await?;
-            }
+            (Role::Waiter { keys }, _) => self.reconcile(&keys[0]).await?,
             (Role::Holder(owner, _), None) => {
                 lock::release_tracked(primitives, root, &name, token, Some(&owner), acquisition_id, unix_ms)
                     .await?;
             }
             (Role::Holder(owner, _), Some(ended)) => {
                 lock::revoke_killed(primitives, root, &name, token, &owner, ended).await?;
-            }
-            (Role::Candidate { key }, _) => {
-                let mut step = Step::default();
-                step.created(key.clone(), token);
-                step.delete(key);
-                step.run(primitives).await?;
-                election::reconcile(primitives, root, &name).await?;
             }
             (Role::Leader, None) => {
                 self.elections().resign(&ElectionResignRequest { name, token, ..Default::default() }).await?;
@@ -172,7 +194,12 @@ impl<P: LeaseKeys> Call<'_, P> {
         step.run(self.primitives).await?;
 
         // This starts the lock delay now. After a Close, the loss would count as a release.
-        match &self.root.segments(&pending.record.barrier).unwrap_or_default()[..] {
+        self.reconcile(&pending.record.barrier).await
+    }
+
+    /// Completes what is due at the lock or election that a key belongs to.
+    async fn reconcile(&self, key: &[u8]) -> Result<(), Failure> {
+        match &self.root.segments(key).unwrap_or_default()[..] {
             [kind, name, ..] if kind == lock::keys::KIND => {
                 lock::reconcile(self.primitives, self.root, name, self.unix_ms).await
             }

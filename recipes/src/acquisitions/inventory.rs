@@ -7,8 +7,8 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, LockHolding, LockQueued};
 
 use crate::key::Root;
-use crate::lock::keys::{Part, part};
-use crate::lock::{Owner, QueuePlace};
+use crate::lock::Owner;
+use crate::lock::keys::{Keys, Part, part};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::decode;
 
@@ -41,9 +41,11 @@ pub(super) struct Item {
 
 pub(super) enum Role {
     Holder(Owner, LockHolding),
-    Waiter(QueuePlace),
     Leader,
-    Candidate { key: Vec<u8> },
+    /// A place in a queue, or a candidate. `keys` starts with the item's own key.
+    Waiter {
+        keys: Vec<Vec<u8>>,
+    },
 }
 
 impl Inventory {
@@ -60,22 +62,25 @@ impl Inventory {
 
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
-            items.extend(item(root, kv, revision)?.filter(|item| item.acquisition_id != 0));
+            items.extend(item(root, kv)?.filter(|item| item.acquisition_id != 0));
         }
         Ok(Some(Inventory { items, revision }))
     }
 }
 
-fn item(root: &Root, kv: &KeyValue, revision: i64) -> Result<Option<Item>, Failure> {
+fn item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let Some((name, part)) = part(root, &kv.key) else { return election_item(root, kv) };
     let (acquisition_id, role) = match part {
         Part::Holder { owner, .. } => {
             let holding: LockHolding = decode(kv)?;
             (holding.acquisition_id, Role::Holder(owner, holding))
         }
-        Part::Queued { number, owner } => {
-            let LockQueued { acquisition_id, locks, .. } = decode(kv)?;
-            (acquisition_id, Role::Waiter(QueuePlace { owner, locks, number, revision }))
+        Part::Queued { owner, .. } => {
+            let LockQueued { acquisition_id, .. } = decode(kv)?;
+            (
+                acquisition_id,
+                Role::Waiter { keys: vec![kv.key.to_vec(), Keys::new(root, &name).place(&owner)] },
+            )
         }
         _ => return Ok(None),
     };
@@ -86,7 +91,7 @@ fn election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let segments = root.segments(&kv.key).unwrap_or_default();
     let (name, role) = match segments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["election", name, "term", "leader", _] => (name, Role::Leader),
-        ["election", name, "candidate", _, _] => (name, Role::Candidate { key: kv.key.to_vec() }),
+        ["election", name, "candidate", _, _] => (name, Role::Waiter { keys: vec![kv.key.to_vec()] }),
         _ => return Ok(None),
     };
 

@@ -69,7 +69,7 @@ fn describe(items: &[Item]) -> Acquisition {
     let mut acquisition = Acquisition::default();
     for item in items {
         let state = match &item.role {
-            Role::Waiter(_) | Role::Candidate { .. } => State::Waiting,
+            Role::Waiter { .. } => State::Waiting,
             Role::Holder(_, holding) if items.len() < holding.lock_count as usize => State::Revoked,
             Role::Holder(..) | Role::Leader => State::Granted,
         };

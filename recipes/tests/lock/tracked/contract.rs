@@ -235,3 +235,50 @@ fn untracked_leader_learns_on_reconnect_that_it_was_deposed() {
     assert!(matches!(first_event(), Event::Ended(ended) if ended.note == "stuck"));
     assert!(matches!(first_event(), Event::Elected(elected) if elected.epoch == 2));
 }
+
+#[test]
+fn many_waiters_are_removed_in_few_revisions() {
+    let ground = Ground::with_sessions(&[1, 2, 3]);
+    let locks = ["a", "b", "c", "d", "e", "f", "g", "h"].map(exclusive);
+    ground.hold(request(1, "holder", &locks[..1]));
+    let ids: Vec<i64> = (1..=100).collect();
+    for id in &ids {
+        ground.queue(LockRequest { acquisition_id: *id, ..request(2, &id.to_string(), &locks) });
+    }
+    ground.queue(request(3, "last", &locks[1..2]));
+
+    let before = ground.store.revision();
+    ground.run(|store| async move { acquisitions::end(&store, &root(), 2, &ids, 0).await }).unwrap();
+    assert!(ground.store.revision() - before <= 10);
+    assert_eq!(ground.picture("b").holder_ids(), ["last"]);
+    locks.iter().for_each(|spec| ground.picture(&spec.name).check(&spec.name, true));
+}
+
+#[test]
+fn token_is_invalid_from_the_revocation_on() {
+    each_revocation(0, |ground, revoke| {
+        let token = report(ground, 1)[0].token;
+        let holder_key_exists = || {
+            let keys = [
+                ground.store.keys(b"/_tenure/lock/x/holder/"),
+                ground.store.keys(b"/_tenure/election/x/term/leader/"),
+            ];
+            keys.concat().iter().any(|kv| kv.create_revision == token)
+        };
+        assert!(holder_key_exists());
+
+        revoke(false);
+        assert!(!holder_key_exists());
+    });
+}
+
+#[test]
+fn release_of_a_revoked_grant_ignores_its_owners_next_request() {
+    let ground = Ground::with_sessions(&[1]);
+    let token = ground.run(|store| Kind::Mutex.acquire(store, 1, 1)).unwrap().unwrap();
+    ground.run(|store| Kind::Mutex.revoke(store, token, false)).unwrap();
+    assert_eq!(ground.run(|store| Kind::Mutex.acquire(store, 1, 2)), Ok(None));
+
+    assert!(!ground.release(NAME, token));
+    assert_eq!(report(&ground, 1)[1].state(), State::Waiting);
+}
