@@ -8,6 +8,9 @@ from .history import Request
 from .members import MEMBERS
 from .waiting import attempts
 
+#: Revisions that the survivor misses: more than expiries and retries add before its first grant.
+LAG = 100
+
 
 async def hold_eventually(client: Client, request: Request) -> Job:
     """Retry failed jobs, because this episode cannot be repeated."""
@@ -38,6 +41,8 @@ async def forced_recovery(episode: Episode) -> None:
     await cluster.serving(survivor)
     cluster.kill(survivor)
     episode.history.note("fault", f"member {survivor} falls behind")
+    for _ in range(LAG):
+        await cluster.call("locks/policy", name=f"{episode.name}-lag", set={"queue_max": 1})
     await take_turns(episode)
     for client in episode.clients:
         await hold_eventually(client, Request((f"{episode.name}-{client.name}",)))
