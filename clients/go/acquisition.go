@@ -156,6 +156,9 @@ func (a *acquisition) end() {
 		for _, claim := range a.claims {
 			s.claims[claim] = a
 		}
+		if !a.used {
+			s.countAbandoned(1)
+		}
 		go a.giveBack(valid)
 	})
 }
@@ -199,6 +202,12 @@ func (a *acquisition) giveBack(valid bool) {
 	for isOutage(err) && a.session.atServer() > 0 && sleep(client.life, pauses.pause()) {
 		err = a.leave()
 	}
+
+	if !a.used {
+		a.session.lock.Lock()
+		a.session.countAbandoned(-1)
+		a.session.lock.Unlock()
+	}
 	if a.id == 0 && a.attempts.uncertain {
 		a.leaveAgain()
 	}
@@ -224,7 +233,7 @@ func (a *acquisition) finish() {
 
 // obtain calls try until it has a result other than an acquisition that ended unused. The context of
 // try also ends with the session.
-func obtain[T any](ctx context.Context, c *Client, try func(context.Context, *Session) (*T, error)) (*T, error) {
+func obtain[T any](ctx context.Context, c *Client, giveUp moment, try func(context.Context, *Session) (*T, error)) (*T, error) {
 	session, err := c.shared(ctx)
 	if err != nil {
 		return nil, err
@@ -234,6 +243,9 @@ func obtain[T any](ctx context.Context, c *Client, try func(context.Context, *Se
 
 	var pauses backoff
 	for waiting.Err() == nil {
+		if err := session.admit(waiting, giveUp); err != nil {
+			return nil, err
+		}
 		grant, err := try(waiting, session)
 		if err == ErrClosed {
 			return nil, &LostError{clientClosed}

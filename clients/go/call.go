@@ -140,6 +140,10 @@ func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error 
 
 	sent := now()
 	err = c.authenticated(ctx, route, connection, run)
+	if err == errStop || isOutage(err) {
+		// These come from a stream's own code, and are no response of the member.
+		return err
+	}
 	failed, isFault := errors.AsType[*fault](err)
 	if !isFault {
 		route.unansweredSince.Store(0)

@@ -261,3 +261,27 @@ func TestCAImpliesTLSAndCertificatesAreReloaded(t *testing.T) {
 	issue()
 	put(t, db, "k", "2")
 }
+
+func TestSocketPathMayContainSpaces(t *testing.T) {
+	connect(t, "unix:"+filepath.Join(t.TempDir(), "Application Support", "socket"))
+}
+
+func TestObserverStaysSuspendedDuringAnOutage(t *testing.T) {
+	endpoint := tenuretest.New(t).Endpoint()
+	terms, _ := lead(t.Context(), connect(t, endpoint).Election("e"), "a")
+	next(t, terms)
+
+	// The idle stream is reopened, and the lookups that precede this fail.
+	var db *tenure.Client
+	states := make(chan tenure.State, 1000)
+	db = connect(t, endpoint, tenure.Timeout(time.Millisecond), tenure.IdleInterval(100*time.Millisecond),
+		intercept("/History", func(exchange) error {
+			states <- db.State()
+			return errCut
+		}))
+	collect(db.Election("e").Observe(t.Context()))
+
+	for range 4 {
+		equal(t, next(t, states), tenure.StateSuspended)
+	}
+}

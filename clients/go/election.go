@@ -123,7 +123,7 @@ func (e *Election) win(ctx context.Context, candidate Candidate, giveUp moment) 
 		candidate.ID = fmt.Sprintf("%s-%08x", processLabels()["host"], randomID())
 	}
 
-	return obtain(ctx, e.client, func(ctx context.Context, session *Session) (*Term, error) {
+	return obtain(ctx, e.client, giveUp, func(ctx context.Context, session *Session) (*Term, error) {
 		a, err := e.begin(ctx, session, candidate.ID, giveUp)
 		if err != nil {
 			return nil, err

@@ -16,7 +16,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
-	"unicode"
 
 	"google.golang.org/grpc"
 	grpcbackoff "google.golang.org/grpc/backoff"
@@ -39,7 +38,7 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 	}
 
 	var members []*member
-	for address := range strings.FieldsFuncSeq(endpoints, func(r rune) bool { return r == ',' || unicode.IsSpace(r) }) {
+	for _, address := range splitEndpoints(endpoints) {
 		scheme, target, err := parseEndpoint(address)
 		if err != nil {
 			return nil, fmt.Errorf("invalid endpoint %q: %w", address, err)
@@ -63,6 +62,18 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 		return nil, fmt.Errorf("no endpoint in %q; expected HOST:PORT, separated by commas", endpoints)
 	}
 	return members, nil
+}
+
+// splitEndpoints splits at commas and white space, but the path of a socket may contain spaces.
+func splitEndpoints(endpoints string) (addresses []string) {
+	for part := range strings.SplitSeq(endpoints, ",") {
+		if part = strings.TrimSpace(part); strings.HasPrefix(part, "unix:") {
+			addresses = append(addresses, part)
+		} else {
+			addresses = append(addresses, strings.Fields(part)...)
+		}
+	}
+	return addresses
 }
 
 // parseEndpoint returns the scheme, which may be empty, and the target for gRPC.

@@ -261,3 +261,31 @@ func TestBurstOfCancellationsSharesCalls(t *testing.T) {
 	close(cancelled)
 	awaitWaiters(t, lock, 0)
 }
+
+func TestNewRequestsWaitWhileManyCancelledOnesAreEnded(t *testing.T) {
+	var cut atomic.Bool
+	cut.Store(true)
+	endpoint := tenuretest.New(t).Endpoint()
+	db := connect(t, endpoint, tenure.Timeout(time.Second), failWhile(&cut, "/EndAcquisitions"))
+	lock := connect(t, endpoint).Lock("busy")
+	acquire(t, lock)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	var waiters []<-chan error
+	for range tenure.AbandonedMax {
+		waiters = append(waiters, background(func() error { return db.Lock("busy").Do(ctx, nothing) }))
+	}
+	awaitWaiters(t, lock, tenure.AbandonedMax)
+	cancel()
+	for _, waiter := range waiters {
+		is(t, next(t, waiter), context.Canceled)
+	}
+
+	patient := background(func() error { return db.Lock("free").Do(t.Context(), nothing) })
+	mentions(t, db.Lock("other", tenure.Wait(0)).Do(t.Context(), nothing), "cancelled requests")
+	equal(t, len(patient), 0)
+
+	cut.Store(false)
+	must(t, next(t, patient))
+	awaitWaiters(t, lock, 0)
+}

@@ -6,6 +6,7 @@ package tenure
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 
@@ -17,6 +18,8 @@ const (
 	sequenceBits = 40
 	// endBatchMax limits the IDs in one EndAcquisitions, so that it fits into the time of an attempt.
 	endBatchMax = 100
+	// abandonedMax is the number of abandoned acquisitions at which new ones wait.
+	abandonedMax = 16
 )
 
 // ledger is the part of a Session that keeps track of acquisitions, under the session's lock.
@@ -30,6 +33,10 @@ type ledger struct {
 	slots    int64
 	// claims has the candidacies, and the last acquisition of each lock that is being ended.
 	claims map[claim]*acquisition
+	// abandoned counts the acquisitions that are being ended without having been used.
+	abandoned int
+	// room is nil below abandonedMax. Otherwise it is closed when the count falls below that.
+	room chan struct{}
 
 	// revision and reported are the report with the greatest revision.
 	revision int64
@@ -54,6 +61,30 @@ type claim struct{ name, candidate string }
 
 func newLedger(tracks bool) ledger {
 	return ledger{tracks: tracks, tracked: map[int64]*acquisition{}, claims: map[claim]*acquisition{}}
+}
+
+// admit waits while many abandoned acquisitions are being ended, as each may block a lock until then.
+func (s *Session) admit(ctx context.Context, giveUp moment) error {
+	s.lock.Lock()
+	room := s.room
+	s.lock.Unlock()
+
+	if room == nil || await(ctx, room, max(giveUp.until(), s.client.timeout)) || ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return fmt.Errorf("%w: the cluster has not yet ended the cancelled requests of this client", ErrUnavailable)
+}
+
+// countAbandoned changes the number of abandoned acquisitions. The lock must be held.
+func (s *Session) countAbandoned(change int) {
+	s.abandoned += change
+	switch full := s.abandoned >= abandonedMax; {
+	case full && s.room == nil:
+		s.room = make(chan struct{})
+	case !full && s.room != nil:
+		close(s.room)
+		s.room = nil
+	}
 }
 
 // track gives an acquisition its ID. The lock must be held.

@@ -144,7 +144,7 @@ func (l *Lock) acquire(ctx context.Context) (*Locked, error) {
 }
 
 func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
-	return obtain(ctx, l.client, func(ctx context.Context, session *Session) (*Locked, error) {
+	return obtain(ctx, l.client, giveUp, func(ctx context.Context, session *Session) (*Locked, error) {
 		a, in := l.begin(ctx, session)
 		grants, err := awaitGrants(ctx, a, in, giveUp)
 		if err == nil {
