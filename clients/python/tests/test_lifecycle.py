@@ -49,10 +49,52 @@ def test_close_ends_everything(proxy, other, name):
     assert leading.result(PATIENCE) is None
     eventually(lambda: not proxy.connections)
 
-    with pytest.raises(Closed):
-        db.lock(name).acquire()
-    with db, db.lock(name):
-        pass
+
+def test_a_closed_client_can_be_used_again(db, other, name):
+    lock = db.lock(name)
+    election = db.election(name)
+    instance = db.register(name, port=1)
+    for _ in range(3):
+        with lock, election.lead(), instance:
+            changes = db.kv.watch(name)
+            db.kv.put(name, "again", lease=db.lease(300).id)
+            assert next(changes).pair.text == "again" and db.resolve(name).all
+        db.close()
+        assert not other.kv.get(name)
+
+
+def test_a_closed_asyncio_client_can_be_used_again(other, name):
+    async def main():
+        db = aio.Client()
+        for _ in range(2):
+            held = await db.lock(name, wait=0).acquire()
+            await db.close()
+            assert not held.remaining and is_free(other, name)
+
+    asyncio.run(main())
+
+
+def test_a_run_loop_does_not_reopen_its_client(db, name, monkeypatch):
+    def close_first(runner):
+        db.close()
+        return []
+
+    # Closes after the loop has decided to stand.
+    monkeypatch.setattr("tenure._blocking_grants.enclosing", close_first)
+    db.election(name).run(lambda _: pytest.fail("elected"))
+
+
+def test_lenient_arguments_and_calls_keep_working(endpoints, name):
+    with Client(f"tcp://{endpoints}") as db:
+        db.kv.put(name, "")
+        assert len(db.kv.list(name, limit=-1)) == 1
+
+        lock = db.lock(name)
+        with lock:
+            lock.__exit__(None, None, None)
+            lock.__enter__()
+        assert is_free(db, name)
+        lock.__exit__(None, None, None)
 
 
 @pytest.mark.parametrize("from_inside", [True, False])

@@ -17,7 +17,7 @@ from ._holder import HolderSession, describe_end
 from ._latch import Interrupted, Latch, unless, wait_any
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
-from ._scope import Scopes
+from ._scope import Scope, Scopes
 from .errors import Busy, Error, Lost, OutcomeUnknown, Refused, Unavailable
 
 #: Seconds after which a waiter repeats its request even if no report calls for it.
@@ -155,6 +155,9 @@ class Acquisition(abc.ABC):
             self.discard()
             return
         self._stop()
+        self.session.ending.add(self)
+        if not self.is_released:
+            self.session.abandoned.add(self)
 
         if self.cluster.loop is not asyncio.get_running_loop():
             # The grant has outlived an `asyncio.run`.
@@ -182,7 +185,9 @@ class Acquisition(abc.ABC):
     async def _end(self) -> None:
         with contextlib.suppress(Error):
             if self.is_released and not self._unanswered and await self._release():
-                return
+                # Saves an iteration of the loop. This task must not cancel itself.
+                self._tasks.clear()
+                return self.discard()
 
         backoff = Backoff()
         while True:
@@ -262,7 +267,7 @@ _Kind = TypeVar("_Kind", bound=Acquisition)
 
 
 async def acquire(
-    scopes: Scopes,
+    scope: Scope,
     create: Callable[[HolderSession], _Kind],
     ttl: int,
     wait: float | None,
@@ -273,12 +278,13 @@ async def acquire(
     if wait is not None and math.isnan(wait):
         raise ValueError("wait must be a number of seconds or None, got nan")
     give_up = math.inf if wait is None else _clock.now() + wait
-    scope = scopes.open()
-    await scopes.settle()
+    await scope.settle()
 
     backoff = Backoff()
     while True:
-        acquisition = create(await scope.session(ttl, *stops))
+        session = await scope.session(ttl, *stops)
+        await session.admit(give_up, *stops)
+        acquisition = create(session)
         try:
             with contextlib.suppress(Interrupted):
                 grants = await unless(acquisition.request(give_up), acquisition.loss)

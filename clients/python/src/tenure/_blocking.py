@@ -65,7 +65,7 @@ class Client:
         """End everything that this client holds, runs or waits for, and close its connections.
 
         Grants are marked as lost first. A `with` block that has not ended after 5 s, or that makes this
-        call, keeps its grant until it ends, or until the TTL has passed.
+        call, keeps its grant until it ends, or until the TTL has passed. A later call reopens the client.
         """
         # A finalizer may be unable to wait, and Python 3.12 cannot start the loop's thread during exit.
         if _loop.can_run() and (_loop.is_started() or threading.main_thread().is_alive()):
@@ -182,6 +182,10 @@ def _close_at_exit() -> None:
         closing = [asyncio.ensure_future(scope.close(hurry=True)) for scope in scopes]
         if closing:
             await asyncio.wait(closing, timeout=_scope.EXIT_TIMEOUT)
+
+        # Later exit handlers may still use their clients.
+        for scope in scopes:
+            scope.is_retired = True
 
     if _loop.is_started():
         _loop.exiting.set("exiting")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 from typing import Any, Callable, Generic, TypeVar
 
@@ -11,9 +12,10 @@ from ._acquisition import Acquisition
 from ._blocking_kv import Feed, Kv
 from ._callbacks import threaded
 from ._election import Retry
-from ._held import Block, Holding, enclosing, innermost, take_block
+from ._held import Block, Holding, enclosing, find_block, innermost
 from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run
+from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Error, Lost
 
 
@@ -39,14 +41,21 @@ class Held:
 
     def __init__(self, held: aio.Held) -> None:
         self._acquisition = held._acquisition
+        self._lost: list[threading.Event] = []
         #: The fencing token. Later grants of the same name have greater tokens.
         self.token = held.token
         #: Proves the grant in the header `tenure-guard` of a write.
         self.guard = held.guard
         #: Keys and values, whose writes fail with `Stale` once the grant has ended.
         self.kv = Kv(held.kv)
-        #: Set once the grant has ended.
-        self.lost: threading.Event = _LostEvent(self._acquisition)
+
+    @property
+    def lost(self) -> threading.Event:
+        """Set once the grant has ended."""
+        # Created on demand, as setting it costs the loop a wakeup. Threads that race get the same one.
+        if not self._lost:
+            self._lost.append(_LostEvent(self._acquisition))
+        return self._lost[0]
 
     @property
     def remaining(self) -> float:
@@ -121,28 +130,46 @@ class _Holding(Generic[_Grant]):
         self._wrap = wrap
         self._entered: list[Block] = []
 
-    def _acquire(self, for_block: bool) -> _Grant:
+    def _acquire(self, for_block: Entry | None = None) -> _Grant:
+        end_daemon_at_exit()
         thread = threading.current_thread()
-        acquiring = self._source._acquire(enclosing(thread), thread if for_block else None)
-        granted = run(acquiring, lambda unused: unused._acquisition.end())
+        entry = for_block or Entry(self._entered)
         try:
+            granted = run(entry.acquire(self._source, enclosing(thread), thread if for_block else None))
             held = self._wrap(granted)
             # This thread may have been paused since the loop checked the grant.
             held.check()
             if for_block:
-                self._entered.append(Block(granted._acquisition, held))
+                entry.block = Block(granted._acquisition, held)
+                entry.block.enter(self._entered)
             return held
         except BaseException:
-            call(granted._acquisition.end)
+            entry.abandon()
+            unwatch(entry)
             raise
 
     def __enter__(self) -> _Grant:
-        return self._acquire(for_block=True)
+        return self._acquire(entry_for(sys._getframe().f_back, self._entered))
 
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        block = take_block(self._entered, threading.current_thread())
-        acquisition = block.acquisition
+    @WatchedExit
+    def __exit__(
+        self, _kind: object, error: BaseException | None, _trace: object, entry: Entry | None = None
+    ) -> None:
+        block = find_block(self._entered, threading.current_thread(), entry.block if entry else None)
+        if block is None:
+            return
+
         try:
+            self._leave(block, error)
+        finally:
+            end_soon(block.acquisition)
+            block.forget(self._entered)
+            if entry is not None and entry.block is not None:
+                unwatch(entry)
+
+    def _leave(self, block: Block, error: BaseException | None) -> None:
+        try:
+            block.forget(self._entered)
             block.leave(error)
             if isinstance(error, Lost):
                 end_daemon_at_exit()
@@ -152,9 +179,7 @@ class _Holding(Generic[_Grant]):
         finally:
             # A suspended generator ends its block in the garbage collector, in any thread and at any time.
             if can_run():
-                run(acquisition.release("it was released", acquisition.runner))
-            elif not acquisition.session.is_inherited:
-                schedule(acquisition.cluster.loop, acquisition.end)
+                run(block.acquisition.release("it was released", block.acquisition.runner))
 
 
 class Lock(_Holding[Locked]):
@@ -166,7 +191,7 @@ class Lock(_Holding[Locked]):
 
     def acquire(self) -> Locked:
         """Wait for the lock. Raise `Busy` if it is not granted in time."""
-        return self._acquire(for_block=False)
+        return self._acquire()
 
     def inspect(self) -> aio.LockInfo:
         """Return the holders and waiters."""
@@ -186,7 +211,7 @@ class Candidacy(_Holding[Term]):
 
     def stand(self) -> Term:
         """Wait until elected. The caller must resign."""
-        return self._acquire(for_block=False)
+        return self._acquire()
 
 
 class Election:
@@ -222,8 +247,9 @@ class Election:
         The other arguments are those of `lead`. After a lost term or an outage, the candidate stands
         again. Any other error of the function ends this.
         """
-        candidacy = self.lead(value, **candidate)
-        retry = call(lambda: Retry(self._election))
+        source = self._election.lead(value, **candidate)
+        candidacy = Candidacy(source, Term)
+        retry = call(lambda: Retry(source))
         while not retry.is_over:
             try:
                 with candidacy as term:

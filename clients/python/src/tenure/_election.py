@@ -20,7 +20,7 @@ from ._holder import HolderSession, describe_end, with_identity
 from ._latch import Latch, wait_any
 from ._observer import Event, Leader, leader_of, observe
 from ._responses import Message
-from ._scope import Scopes
+from ._scope import Scope, Scopes
 from .errors import Busy, Closed, Deadlock, Error, Lost, OutcomeUnknown, Stale, Unavailable
 
 
@@ -93,7 +93,7 @@ class Election:
         stands again. Any other error of `lead` ends this.
         """
         candidacy = self.lead(value, **candidate)
-        retry = Retry(self)
+        retry = Retry(candidacy)
         while not retry.is_over:
             try:
                 async with candidacy as term:
@@ -119,9 +119,12 @@ class Election:
 class Retry:
     """Decides whether a `run` loop continues."""
 
-    def __init__(self, election: Election) -> None:
+    def __init__(self, candidacy: Candidacy) -> None:
+        election = candidacy._election
         self._name = election.name
-        self._ends = (election._stopped, election._scopes.open().closed)
+        # The loop must not reopen a client that is closed between two terms.
+        candidacy._scope = election._scopes.open()
+        self._ends = (election._stopped, candidacy._scope.closed)
         self._backoff = Backoff()
 
     @property
@@ -176,6 +179,8 @@ class Candidacy(Holding[Term]):
         self._election = election
         self._candidate = candidate
         self._wait = wait
+        #: The only scope to stand in, if any.
+        self._scope: Scope | None = None
 
     async def stand(self) -> Term:
         """Wait until elected. If the task is cancelled, the candidate withdraws."""
@@ -192,7 +197,8 @@ class Candidacy(Holding[Term]):
         def create(session: HolderSession) -> _Campaign:
             return _Campaign(election, self._candidate, session)
 
-        campaign = await acquire(scopes, create, scopes.ttl, self._wait, runner, election._stopped)
+        scope = self._scope or scopes.open()
+        campaign = await acquire(scope, create, scopes.ttl, self._wait, runner, election._stopped)
         log.info("leading election %s with token %d", election.name, campaign.token)
         election._latest_term = campaign
         return Term(campaign, election.name)

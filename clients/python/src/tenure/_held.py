@@ -42,6 +42,9 @@ class Held:
         """Wait until the grant has ended, and return the reason."""
         return await self.loss.wait()
 
+    def let_go(self) -> None:
+        """Deprecated and unnecessary: a grant stops following its session when it ends."""
+
 
 #: The blocks around the running code, outermost first. Tasks and timers keep copies of a context, so it
 #: contains only keys of `_active`, which keep nothing alive.
@@ -57,12 +60,21 @@ class Block:
         self.acquisition = acquisition
         self.handle = handle
         self.key = object()
+
+    def enter(self, entered: list[Block]) -> None:
+        """Add the block to those around the caller, and to those that have `entered` its object."""
+        entered.append(self)
         _active[self.key] = self
         _enclosing.set((*(block.key for block in _blocks()), self.key))
 
+    def forget(self, entered: list[Block]) -> None:
+        """Undo as much of `enter` as has been done."""
+        _active.pop(self.key, None)
+        if self in entered:
+            entered.remove(self)
+
     def leave(self, error: BaseException | None) -> None:
         """End the block. Raise `Lost` if its grant was lost, unless the block failed by itself."""
-        del _active[self.key]
         # Half a job must not be taken for a whole one.
         if error is None and not self.acquisition.is_released:
             self.acquisition.check()
@@ -114,18 +126,25 @@ def innermost(kind: type[_Handle]) -> _Handle:
     raise LookupError("no lock or term is held here; use tenure.aio.current() in coroutines")
 
 
-def take_block(entered: list[Block], runner: object) -> Block:
-    """Remove and return the block that is ending, of all that have entered one object."""
-    around = [block for block in _blocks() if block in entered]
+def find_block(entered: list[Block], runner: object, began: Block | None = None) -> Block | None:
+    """Return the ending block, of all that have entered one object. A statement passes the one it `began`."""
+    if began in entered:
+        return began
+    if not entered:
+        return None
+
     own = [block for block in entered.copy() if block.acquisition.runner is runner]
+    if began is not None:
+        # The statement's body has called `__exit__` itself, and may have entered again.
+        return next((block for block in own if block.acquisition.token > began.acquisition.token), None)
+
+    around = [block for block in _blocks() if block in entered]
     # Frameworks may enter a block in one thread or task and leave it in another.
     found = [block for block in around if block in own] or own or around
     if not found and len(entered) != 1:
         raise RuntimeError("cannot tell which grant to release; leave the block where it was entered")
 
-    block = (found or entered)[-1]
-    entered.remove(block)
-    return block
+    return (found or entered)[-1]
 
 
 _Grant = TypeVar("_Grant", bound=Held)
@@ -144,12 +163,16 @@ class Holding(abc.ABC, Generic[_Grant]):
     async def __aenter__(self) -> _Grant:
         task = asyncio.current_task()
         held = await self._acquire(enclosing(task), task)
-        self._entered.append(_TaskBlock(held._acquisition, held))
+        _TaskBlock(held._acquisition, held).enter(self._entered)
         return held
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        block = take_block(self._entered, asyncio.current_task())
+        block = find_block(self._entered, asyncio.current_task())
+        if block is None:
+            return
+
         try:
+            block.forget(self._entered)
             block.leave(error)
         finally:
             await block.acquisition.release("it was released", block.acquisition.runner)

@@ -19,10 +19,10 @@ from . import _clock
 from ._callbacks import log
 from ._cluster import Cluster
 from ._deadline import Deadline
-from ._latch import ignore_error, wait_any
+from ._latch import Latch, ignore_error, wait_any
 from ._responses import Fault, Message
 from ._session import CLOSED, Session
-from .errors import Error, Lost
+from .errors import Error, Lost, Unavailable
 
 if TYPE_CHECKING:
     from ._acquisition import Acquisition
@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 _SEQUENCE_BITS = 40
 _LABELS_MAX = 32
 _LABEL_BYTES_MAX = 256
-_ENDS_PER_CALL = 1_000
+#: Keeps one call within the time of an attempt.
+_ENDS_PER_CALL = 100
+#: Number of abandoned acquisitions at which new ones wait.
+ABANDONED_MAX = 16
 #: The stream of reports has a heartbeat every 5 s.
 _SILENCE_MAX = 8.0
 #: Seconds that closing waits for running `with` blocks.
@@ -48,6 +51,10 @@ class HolderSession(Session):
         self.is_suspended = False
         #: All acquisitions whose end the server has not confirmed.
         self.acquisitions: set[Acquisition] = set()
+        #: Those that are being ended, and those of them that were not released in the regular way.
+        self.ending: set[Acquisition] = set()
+        self.abandoned: set[Acquisition] = set()
+        self._has_room = Latch()
         #: The live candidacies, by election and candidate ID.
         self.candidacies: dict[tuple[str, str], Acquisition] = {}
         #: Number of calls that wait at the server for a lock.
@@ -85,6 +92,15 @@ class HolderSession(Session):
         """Whether the application has finished with all acquisitions."""
         return all(acquisition.stopped.reason for acquisition in self.acquisitions)
 
+    async def admit(self, give_up: float, *stops: Latch) -> None:
+        """Wait while many abandoned acquisitions are being ended, as each may block a lock until then."""
+        give_up = max(give_up, _clock.now() + self.cluster.options.timeout)
+        while len(self.abandoned) >= ABANDONED_MAX and not any(end.reason for end in (self.loss, *stops)):
+            if self._has_room.reason:
+                self._has_room = Latch()
+            if not await wait_any(self._has_room, self.loss, *stops, timeout=give_up - _clock.now()):
+                raise Unavailable("the cluster has not yet ended the cancelled requests of this client")
+
     def add(self, acquisition: Acquisition) -> int:
         """Return the id for a new acquisition, or 0 if the cluster does not track acquisitions."""
         self.acquisitions.add(acquisition)
@@ -98,6 +114,11 @@ class HolderSession(Session):
     def remove(self, acquisition: Acquisition) -> None:
         """Forget an acquisition. If a report still lists it, it is ended again."""
         self.acquisitions.remove(acquisition)
+        self.ending.discard(acquisition)
+        self.abandoned.discard(acquisition)
+        if len(self.abandoned) < ABANDONED_MAX:
+            self._has_room.set("there is room")
+
         if acquisition.id:
             self._finished.append(acquisition.id)
         if self.loss.reason and not self.acquisitions:

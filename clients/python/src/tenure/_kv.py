@@ -177,8 +177,7 @@ class Kv:
 
     async def list(self, prefix: Text, *, limit: int = 0) -> Listing:
         """Return all keys with a prefix, in order, as of one revision, which the result carries."""
-        if limit < 0:
-            raise ValueError(f"limit must be at least 0, got {limit}")
+        limit = max(limit, 0)
         for _ in range(_LIST_RESTARTS):
             with contextlib.suppress(Compacted):
                 return await self._list(prefix, limit)

@@ -97,18 +97,29 @@ async def unless(work: Coroutine[Any, Any, _Result], *latches: Latch, timeout: f
     Unlike `asyncio.wait_for` before Python 3.12, this never swallows the caller's cancellation.
     """
     done = Latch()
-    task = asyncio.ensure_future(work)
-    task.add_done_callback(lambda _: done.set("done"))
+
+    async def complete() -> _Result:
+        # A done callback would cost one more iteration of the loop.
+        try:
+            return await work
+        finally:
+            done.set("done")
+
+    def clean_up(task: asyncio.Task[_Result]) -> None:
+        # The task may have been cancelled before its first step.
+        work.close()
+        done.set("done")
+        ignore_error(task)
+
+    task = asyncio.create_task(complete())
+    task.add_done_callback(clean_up)
     try:
         await wait_any(done, *latches, timeout=timeout)
         if not task.done():
             raise Interrupted
         return task.result()
     finally:
-        if task.cancel():
-            task.add_done_callback(ignore_error)
-        else:
-            ignore_error(task)
+        task.cancel()
 
 
 def ignore_error(future: asyncio.Future[Any]) -> None:

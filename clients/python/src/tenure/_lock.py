@@ -16,6 +16,7 @@ from ._held import Held, Holding, enclosing
 from ._holder import HolderSession, describe_end, with_identity
 from ._latch import Latch, wait_any
 from ._lock_info import LockInfo, describe_obstacle, inspect_request, lock_info
+from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scopes
 from .errors import Busy, Deadlock, Error, OutcomeUnknown, Unavailable
@@ -120,7 +121,7 @@ class Lock(Holding[Locked]):
         def create(session: HolderSession) -> _LockAcquisition:
             return _LockAcquisition(self, session, around)
 
-        return Locked(await acquire(self._scopes, create, self._ttl, self._wait, runner))
+        return Locked(await acquire(self._scopes.open(), create, self._ttl, self._wait, runner))
 
 
 class _LockAcquisition(Acquisition):
@@ -149,6 +150,9 @@ class _LockAcquisition(Acquisition):
         if self._lock._delay is not None:
             request["delay_s"] = self._lock._delay
 
+        if give_up - _clock.now() < ATTEMPT_TIMEOUT:
+            await self._wait_for_predecessors()
+
         has_room = self.session.waiting_calls < _WAITING_CALLS_MAX
         wait = _FIRST_WAIT if has_room and not self._outer_owners else 0.0
         while True:
@@ -169,6 +173,12 @@ class _LockAcquisition(Acquisition):
             if self.id:
                 await self._wait_for_report(give_up)
             wait = 0.0 if self.id else _UNTRACKED_WAIT
+
+    async def _wait_for_predecessors(self) -> None:
+        """Keep an interrupted request or release of this client from making the lock look busy."""
+        give_up = _clock.now() + min(ATTEMPT_TIMEOUT, self.cluster.options.timeout)
+        for other in [one for one in self.session.ending if one.subject == self.subject]:
+            await wait_any(other.ended, timeout=give_up - _clock.now())
 
     async def _attempt(self, request: Message, give_up: float, wait: float) -> Message:
         # A request that does not wait at all does not join the queue.

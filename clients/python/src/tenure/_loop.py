@@ -66,36 +66,48 @@ def run(
 
     loop = _current(thread)
     tasks: list[asyncio.Task[_Result]] = []
+    outcome: asyncio.Future[_Result] = loop.create_future()
     deliver = _threads.courier()
     pending = threading.Lock()
     pending.acquire()
 
     def start() -> None:
         tasks.append(loop.create_task(work))
-        tasks[0].add_done_callback(lambda _: deliver(pending.release))
+        tasks[0].add_done_callback(finish)
 
-    def discard(task: asyncio.Task[_Result]) -> None:
-        if not task.cancelled() and task.exception() is None and undo is not None:
-            undo(task.result())
+    def finish(task: asyncio.Task[_Result]) -> None:
+        # The caller must not free the task: asyncio's weakref callback would swallow a signal's exception.
+        tasks.clear()
+        if task.cancelled():
+            outcome.cancel()
+        elif (error := task.exception()) is not None:
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(task.result())
+        deliver(pending.release)
+
+    def discard(_outcome: object) -> None:
+        if not outcome.cancelled() and outcome.exception() is None and undo is not None:
+            undo(outcome.result())
 
     def abandon() -> None:
+        outcome.add_done_callback(discard)
         for task in tasks:
-            task.add_done_callback(discard)
             # After the task's first step, in which a release starts its background work.
             loop.call_soon(task.cancel)
 
     try:
         loop.call_soon_threadsafe(start)
         pending.acquire()
-        if tasks[0].exception() is None:
-            return tasks[0].result()
+        if outcome.exception() is None:
+            return outcome.result()
     except BaseException:
         loop.call_soon_threadsafe(abandon)
         raise
 
-    if isinstance(tasks[0].exception(), Error):
+    if isinstance(outcome.exception(), Error):
         end_daemon_at_exit()
-    return tasks[0].result()
+    return outcome.result()
 
 
 def end_daemon_at_exit() -> None:

@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 from ._callbacks import log
 
 _PORT = 2379
+#: Any other scheme is refused, as a misspelled `https` must not mean clear text.
+_SCHEMES = ("https", "http", "tcp", "grpc", "etcd", "tenure")
 #: Seconds after which a request that may be retried goes to the next member.
 ATTEMPT_TIMEOUT = 3.0
 
@@ -43,7 +45,7 @@ class Address:
             raise invalid from None
 
         has_extras = url.path.strip("/") or url.query or url.username or " " in host
-        if url.scheme not in ("http", "https") or not host or not port or has_extras or text.endswith(":"):
+        if url.scheme not in _SCHEMES or not host or not port or has_extras or text.endswith(":"):
             raise invalid
         return Address(text, host, port, force_tls or url.scheme == "https")
 

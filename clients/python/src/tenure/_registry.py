@@ -160,7 +160,7 @@ class Registered:
         self._drain = None
         self._scopes.current().cleanups.pop(self.deregister, None)
         request = {name: self._registration[name] for name in ("service", "id", "incarnation")}
-        return self._scopes.call("/v1/registry/deregister", request)
+        return self._scopes.current().cluster.call("/v1/registry/deregister", request)
 
     def _stop_tasks(self) -> None:
         self._end_checks()

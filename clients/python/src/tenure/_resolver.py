@@ -45,6 +45,7 @@ class Resolver:
         self._scopes = scopes
         self._view = _View(service)
         self._is_closed = False
+        self._closings = scopes.closings
         self._start()
 
     def _start(self) -> None:
@@ -86,14 +87,18 @@ class Resolver:
         self._is_closed = True
         self._cancel()
 
+    @property
+    def _has_ended(self) -> bool:
+        return self._is_closed or self._closings != self._scopes.closings
+
     async def _resume_after_fork(self) -> None:
-        if self._scope.process != os.getpid() and not (self._is_closed or self._scope.closed.reason):
+        if self._scope.process != os.getpid() and not self._has_ended:
             self._start()
             await wait_any(self._view.settled, timeout=ATTEMPT_TIMEOUT)
 
     def _instances(self) -> dict[str, Instance]:
         # Continues in a later `asyncio.run`.
-        if self._scope.cluster.loop.is_closed() and not self._is_closed and asyncio._get_running_loop():
+        if self._scope.cluster.loop.is_closed() and not self._has_ended and asyncio._get_running_loop():
             self._start()
         return self._view.instances
 

@@ -53,6 +53,8 @@ class Scope:
         self.cluster = Cluster(options, self._on_contact)
         self.process = os.getpid()
         self.closed = Latch()
+        #: The call that closed it has returned, so the application's next call gets a new scope.
+        self.is_retired = False
         #: Includes lost sessions under which code still runs.
         self.sessions: set[HolderSession] = set()
         #: What `close` has to end besides the sessions, each with the client that it keeps alive.
@@ -86,6 +88,14 @@ class Scope:
         self._check(*stops)
         return opening.result()
 
+    async def settle(self) -> None:
+        """Wait until this loop's watches of the cluster have started, so that they see the next call."""
+        options = self.cluster.options
+        for started, cluster in starting.copy().items():
+            if cluster.loop is self.cluster.loop and cluster.options.addresses == options.addresses:
+                await wait_any(started, self.closed, timeout=options.timeout)
+                self._check()
+
     def close(self, caller: object = None, *, hurry: bool = False) -> Awaitable[None]:
         """Start closing, which continues even if the result is cancelled or never awaited."""
         if self._closing is None or self._closing.cancelled():
@@ -95,7 +105,7 @@ class Scope:
 
     def close_soon(self) -> None:
         """Start closing from any thread."""
-        if self.process == os.getpid():
+        if self.process == os.getpid() and not self.closed.reason:
             schedule(self.cluster.loop, self.close)
 
     def _check(self, *stops: Latch) -> None:
@@ -166,6 +176,8 @@ class Scopes:
         self.options = options
         self.ttl = ttl
         self.state = ConnectionState()
+        #: How often the application has closed the client.
+        self.closings = 0
         self._by_loop: dict[asyncio.AbstractEventLoop, Scope] = {}
         weakref.finalize(self, _close_all, self._by_loop).atexit = False
 
@@ -178,39 +190,40 @@ class Scopes:
         return self._by_loop[loop]
 
     def open(self) -> Scope:
-        """Return the scope of the running event loop. Raise `Closed` if it is closed."""
-        scope = self.current()
+        """Return the scope for something that the application starts. Raise `Closed` during `close`."""
+        scope = self._for_new_call()
         if scope.closed.reason:
             raise Closed
         return scope
 
     def reopen(self) -> None:
-        """Make a closed client usable again."""
+        """Make the client usable at once, even if it is still closing."""
         self._forget(lambda scope: bool(scope.closed.reason))
 
     async def close(self, caller: object) -> None:
         """Close all scopes, and wait for that of the running event loop."""
+        self.closings += 1
         closing = self.current().close(caller)
-        self.close_soon()
-        await closing
+        scopes = self._by_loop.copy().values()
+        for scope in scopes:
+            scope.close_soon()
+
+        try:
+            await closing
+        finally:
+            for scope in scopes:
+                scope.is_retired = True
 
     def close_soon(self) -> None:
         """Start closing all scopes, from any thread."""
+        self.closings += 1
         _close_all(self._by_loop)
-
-    async def settle(self) -> None:
-        """Wait until this loop's watches of the cluster have started, so that they see the next call."""
-        for started, cluster in starting.copy().items():
-            if (
-                cluster.loop is asyncio.get_running_loop()
-                and cluster.options.addresses == self.options.addresses
-            ):
-                await wait_any(started, timeout=self.options.timeout)
 
     async def call(self, path: str, request: Message, *, repeat: bool = True) -> Message:
         """Send a request of the application."""
-        await self.settle()
-        return await self.current().cluster.call(path, request, repeat=repeat)
+        scope = self._for_new_call()
+        await scope.settle()
+        return await scope.cluster.call(path, request, repeat=repeat)
 
     async def lease(self, ttl: int) -> Session:
         """Grant a lease that ends with the client."""
@@ -224,6 +237,14 @@ class Scopes:
         lease.loss.on_set(lambda _: scope.cleanups.pop(lease.close, None))
         return lease
 
+    def _for_new_call(self) -> Scope:
+        """Return the current scope. This reopens a closed client, so background work must not use it."""
+        scope = self.current()
+        if scope.is_retired:
+            scope = Scope(self.options, self.state)
+            self._by_loop[scope.cluster.loop] = scope
+        return scope
+
     def _forget(self, is_obsolete: Callable[[Scope], bool]) -> None:
         for loop, scope in self._by_loop.copy().items():
             if is_obsolete(scope):
@@ -234,8 +255,8 @@ class Scopes:
 
 def _close_all(scopes: dict[asyncio.AbstractEventLoop, Scope]) -> None:
     for scope in scopes.copy().values():
-        if not scope.closed.reason:
-            scope.close_soon()
+        scope.close_soon()
+        scope.is_retired = True
 
 
 async def best_effort(cleanup: Awaitable[object]) -> None:

@@ -100,7 +100,7 @@ class Client:
         """End everything that this client holds, runs or waits for, and close its connections.
 
         Blocks that hold a grant are cancelled first. One that has not ended after 5 s keeps its grant
-        until it does, or until the TTL has passed.
+        until it does, or until the TTL has passed. A later call reopens the client.
         """
         await self._scopes.close(asyncio.current_task())
 

@@ -47,7 +47,7 @@ class Deadlock(Busy):
 
 
 class Closed(Error):
-    """The client was closed."""
+    """The client was closed while the call was in progress."""
 
     def __init__(self, text: str = "the client was closed") -> None:
         super().__init__(text)
