@@ -78,6 +78,9 @@ pub fn table(head: &[&str], rows: Vec<Vec<String>>) -> String {
     Columns::default().lines(Some(head), rows)
 }
 
+/// Maximum width to which cells are padded. Longer cells are printed whole.
+const COLUMN_WIDTH_MAX: usize = 1_024;
+
 /// The column widths of a table that is printed in parts.
 #[derive(Default)]
 pub struct Columns(Vec<usize>);
@@ -91,7 +94,7 @@ impl Columns {
         for row in &rows {
             self.0.resize(self.0.len().max(row.len()), 0);
             for (width, cell) in self.0.iter_mut().zip(row) {
-                *width = cell.chars().count().max(*width);
+                *width = cell.chars().count().min(COLUMN_WIDTH_MAX).max(*width);
             }
         }
         let line = |row: &Vec<String>| {
@@ -243,6 +246,12 @@ mod tests {
         }
         assert_eq!(text(b"a\xff"), "a\\xff");
         assert_eq!(table(&["A"], vec![vec!["x\ny".into(), "z".into()]]), "A\nx\\ny  z");
+    }
+
+    #[test]
+    fn table_prints_very_long_cells_whole() {
+        let value = "v".repeat(70_000);
+        assert_eq!(table(&["K", "V"], vec![vec!["k".into(), value.clone()]]), format!("K  V\nk  {value}"));
     }
 
     #[test]
