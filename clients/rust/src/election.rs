@@ -203,7 +203,7 @@ impl Candidate {
     /// loss and outage. `stop` ends a running term as a loss does: [`Held::lost`] returns, and the
     /// leader resigns once `lead` has ended.
     ///
-    /// Fails if the server refuses the candidate, the client is closed, or the session given to
+    /// Fails if the candidate is invalid or not permitted, the client is closed, or the session of
     /// [`Candidate::session`] is lost.
     pub async fn run_until<F, A>(&self, stop: impl Future<Output = ()>, mut lead: F) -> Result<(), Error>
     where
@@ -237,7 +237,7 @@ impl Candidate {
             match self.elected(None).await {
                 Ok(Some(leadership)) => return Ok(leadership),
                 Ok(None) | Err(Error::Lost(_)) => self.session.as_ref().map_or(Ok(()), Session::check)?,
-                Err(error) if error.is_transient() => {
+                Err(error) if error.is_transient() || error.is_exhausted() => {
                     tracing::warn!(election = self.request.name, %error, "cannot stand; retrying");
                 }
                 Err(error) => return Err(error),
@@ -259,7 +259,7 @@ impl Candidate {
 
         let elected = tokio::select! {
             biased;
-            loss = identity.session.lost() => return Err(Error::Lost(loss.to_string())),
+            loss = identity.session.lost() => return Err(identity.session.life().error(loss)),
             elected = self.campaign(&identity, give_up) => elected?,
             error = callers.deadlock(&identity) => return Err(error),
         };

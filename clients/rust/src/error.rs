@@ -65,6 +65,11 @@ impl Error {
         matches!(self, Error::Unavailable(_) | Error::Unknown(_))
     }
 
+    /// Returns whether a quota or queue was full, which can pass.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        matches!(self, Error::Refused { code: Code::ResourceExhausted, .. })
+    }
+
     pub(crate) fn refused(text: impl Into<String>) -> Error {
         Error::Refused { code: Code::FailedPrecondition, reason: String::new(), text: text.into() }
     }

@@ -100,7 +100,7 @@ impl Held {
         tokio::select! {
             biased;
             end = self.grant.wait_for(|status| status.end.clone()) => Error::Lost(end.reason),
-            loss = self.session().lost() => Error::Lost(loss.to_string()),
+            loss = self.session().lost() => self.session().life().error(loss),
         }
     }
 

@@ -190,7 +190,7 @@ impl Lock {
 
             let granted = tokio::select! {
                 biased;
-                loss = session.lost() => Err(Error::Lost(loss.to_string())),
+                loss = session.lost() => Err(session.life().error(loss)),
                 granted = self.granted(&mut acquisition, give_up) => granted,
                 error = callers.deadlock(&identity) => Err(error),
             };

@@ -206,6 +206,7 @@ impl Instance {
         };
         let shared = Arc::new(Shared {
             desired: Mutex::new(desired),
+            drain: Mutex::default(),
             changed: Notify::new(),
             stopped: watch::Sender::new(false),
             client: self.client.clone(),
@@ -237,6 +238,8 @@ impl Drop for Registered {
 
 struct Shared {
     desired: Mutex<Desired>,
+    /// The drain that this process has requested.
+    drain: Mutex<Option<Drain>>,
     /// Wakes the heartbeat task before the next heartbeat is due.
     changed: Notify,
     /// Ends the heartbeats and checks.
@@ -286,7 +289,10 @@ impl Registered {
         let (service, id) = self.shared.desired.lock().identity();
         let deadline_s = whole_seconds(deadline).max(1);
         let drain = Drain { deadline_s, ..Drain::default() };
-        Registry::new(self.client.clone()).drain(&service, &id, drain).await
+        Registry::new(self.client.clone()).drain(&service, &id, drain.clone()).await?;
+
+        *self.shared.drain.lock() = Some(drain);
+        Ok(())
     }
 
     /// Waits until another process has taken the id, or the client is closed. From then on this
@@ -353,7 +359,12 @@ fn is_registered(reply: &RegisterResponse, registration: &Registration) -> bool 
 /// it again with its latest data.
 async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
+    let mut drain_due = false;
     loop {
+        if drain_due {
+            drain_due = shared.restore_drain().await.is_err();
+        }
+
         let due = sent.after((ttl / 3).mul_f64(rand::random_range(0.9..1.1)));
         tokio::select! {
             () = sleep_until(due) => {}
@@ -374,6 +385,7 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
         match told.outcome() {
             Beaten::Alive => (ttl, sent) = (time_of(&told, ttl), now),
             Beaten::NotRegistered | Beaten::Unspecified => {
+                drain_due = true;
                 let reply = register(&client, &desired, false).await;
                 match reply {
                     Ok(reply) if is_registered(&reply, &desired.registration) => sent = now,
@@ -391,6 +403,22 @@ impl Shared {
         let mut desired = self.desired.lock();
         (desired.health, desired.note) = (health, note);
         self.changed.notify_one();
+    }
+
+    /// Drains the instance again after the registry has lost its record, if it was draining.
+    async fn restore_drain(&self) -> Result<(), Error> {
+        let Some(drain) = self.drain.lock().clone() else { return Ok(()) };
+        let (service, id) = self.desired.lock().identity();
+
+        let request = SetInstanceRequest {
+            service,
+            id,
+            change: Some(Change::Drain(drain)),
+            force: true,
+            if_revision: 0,
+        };
+        let ask = |channel, request| async move { registry(channel).set_instance(request).await };
+        self.client.call(Repeat::Harmless, request, ask).await.map(drop)
     }
 
     fn replace(&self) {

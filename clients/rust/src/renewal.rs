@@ -69,6 +69,9 @@ async fn renew_once(life: &Life) {
         let turn = pool.turn();
         attempts.push(attempt(life));
         let error = match tokio::time::timeout(deadline.attempt(), attempts.next()).await {
+            Ok(Some(Err(error @ Error::Refused { .. }))) => {
+                life.refusal.lock().insert(error.to_string()).clone()
+            }
             Ok(Some(Err(error))) => error.to_string(),
             Ok(_) => break,
             Err(_) => {
@@ -88,6 +91,7 @@ async fn renew_once(life: &Life) {
         tokio::time::sleep(backoff.pause().min(left / 8)).await;
     }
 
+    *life.refusal.lock() = None;
     if suspended && life.check().is_ok() {
         tracing::info!(session = format_args!("{:x}", life.id), "session renewed again");
         life.client.lifecycle().announce(life.id, ConnectionState::Connected);

@@ -100,6 +100,8 @@ pub(crate) struct Life {
     /// The server has no Sessions service.
     pub is_plain_lease: bool,
     pub ledger: Mutex<Ledger>,
+    /// The server's latest refusal of a renewal since the last confirmed one.
+    pub refusal: Mutex<Option<String>>,
     /// Starts the report stream.
     pub needs_reports: Notify,
     /// Has one receiver for each piece of user code that runs under a grant.
@@ -153,6 +155,7 @@ impl Session {
                 deadline,
                 opened.is_some_and(|opened| opened.tracks_acquisitions),
             )),
+            refusal: Mutex::default(),
             needs_reports: Notify::new(),
             ids_to_end: Mutex::default(),
             end_turn: tokio::sync::Mutex::default(),
@@ -238,7 +241,7 @@ impl Life {
 
     pub fn check(&self) -> Result<(), Error> {
         match self.state() {
-            State::Lost(loss) => Err(Error::Lost(loss.to_string())),
+            State::Lost(loss) => Err(self.error(loss)),
             State::Held | State::Doubtful => Ok(()),
         }
     }
@@ -286,6 +289,14 @@ impl Life {
 
     pub fn is_closed_on_server(&self) -> bool {
         self.closed_on_server.load(Ordering::Relaxed)
+    }
+
+    /// Returns the error for the session's loss, with the refusal that caused it.
+    pub fn error(&self, loss: Loss) -> Error {
+        match (loss, &*self.refusal.lock()) {
+            (Loss::NotRenewed, Some(refusal)) => Error::Lost(format!("{loss}: {refusal}")),
+            _ => Error::Lost(loss.to_string()),
+        }
     }
 
     /// Ends acquisitions on the server. Concurrent callers share requests, because the server reads

@@ -12,8 +12,12 @@ use std::time::Duration;
 
 use fixture::proxy::{Mode, Proxy};
 use fixture::{BOUND, Cluster, until};
+use tenure_client::proto::etcdserverpb::alarm_request::AlarmAction;
+use tenure_client::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use tenure_client::proto::tenure::v1::BreakLockRequest;
 use tenure_client::{Client, ElectionNews, Error, Options};
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tonic::transport::Channel;
 
 const TTL: Duration = Duration::from_secs(5);
 
@@ -313,4 +317,43 @@ async fn a_shared_grant_becomes_exclusive_only_alone() {
     first.kv().put("k", "with another").await.unwrap();
     third.release().await.unwrap();
     first.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn drained_instance_is_drained_again_after_its_record_was_lost() {
+    let mut cluster = Cluster::single();
+    let client = cluster.client();
+    let registered = client.registry().instance("web", "w1").ttl(TTL).register().await.unwrap();
+    registered.drain(BOUND).await.unwrap();
+
+    cluster.wipe(0);
+    until("it is registered and drained", || async {
+        let found = client.operate().lookup(Default::default()).await.unwrap_or_default();
+        found.instances.first().is_some_and(|instance| !instance.routable)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn candidate_keeps_running_through_a_full_quota() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let alarm = async |action: AlarmAction| {
+        let request = AlarmRequest { action: action.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
+        let channel = Channel::from_shared(format!("http://{}", cluster.endpoint())).unwrap().connect_lazy();
+        MaintenanceClient::new(channel).alarm(request).await.unwrap();
+    };
+    let led = tokio::sync::Notify::new();
+    let candidate = client.election("e").candidate("a");
+
+    alarm(AlarmAction::Activate).await;
+    let free_space = async {
+        // The candidate is refused alongside these calls.
+        for _ in 0..10 {
+            assert!(client.session(TTL).await.is_err());
+        }
+        alarm(AlarmAction::Deactivate).await;
+    };
+    let run = candidate.run_until(led.notified(), |_| async { led.notify_one() });
+    tokio::join!(fixture::bounded(run), free_space).0.unwrap();
 }
