@@ -68,7 +68,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 	}
 	record := cmp.Or(call.trace, &trace{})
 	giveUp := now().after(call.held() + c.timeout)
-	patience := min(attemptTimeout, c.timeout/time.Duration(min(len(c.pool.members), 2)))
+	patience := c.pool.patience(attemptTimeout, c.timeout/time.Duration(min(len(c.pool.members), 2)))
 	var pauses backoff
 
 	for attempt := 1; ctx.Err() == nil; attempt++ {
@@ -140,6 +140,9 @@ func (c *Client) attempt(ctx context.Context, lasting bool, run exchange) error 
 
 	sent := now()
 	err = c.authenticated(ctx, route, connection, run)
+	if err == nil && !lasting {
+		c.pool.roundTrip.Store(int64(sent.elapsed()))
+	}
 	if err == errStop || isOutage(err) {
 		// These come from a stream's own code, and are no response of the member.
 		return err

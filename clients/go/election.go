@@ -84,19 +84,19 @@ func (e *Election) Lead(ctx context.Context, candidate Candidate, lead func(cont
 	return term.run(ctx, func(ctx context.Context) error { return lead(ctx, term) })
 }
 
-// Run stands for election again and again, through outages of any length, and calls lead for each
-// term. To stop it, cancel the context. An error of lead also ends it, unless the loss of the term
-// caused that error.
+// Run stands for election again and again, and calls lead for each term. It outlasts outages, overload
+// and a full quota or queue. To stop it, cancel the context. An error of lead also ends it, unless the
+// loss of the term caused that error.
 func (e *Election) Run(ctx context.Context, candidate Candidate, lead func(context.Context, *Term) error) error {
 	var pauses backoff
 	giveUp := now().after(e.wait)
 	for ctx.Err() == nil {
 		term, err := e.win(ctx, candidate, giveUp)
 		if err != nil {
-			if !isLost(err) && !isOutage(err) || errors.Is(err, ErrClosed) || giveUp.until() == 0 {
+			if !isLost(err) && !isOutage(err) && !isFull(err) || errors.Is(err, ErrClosed) || giveUp.until() == 0 {
 				return err
 			}
-			e.client.log(slog.LevelDebug, "standing again", "name", e.name, "error", err)
+			e.client.log(slog.LevelWarn, "standing again", "name", e.name, "error", err)
 			sleep(ctx, pauses.pause())
 			continue
 		}
@@ -188,6 +188,7 @@ func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveU
 		err := a.session.request(ctx, call{method: "/tenure.v1.Elections/Stand", in: in, out: out})
 		switch {
 		case isOutage(err) && giveUp.until() > 0 && ctx.Err() == nil:
+			a.session.client.log(slog.LevelWarn, "standing again", "name", in.GetName(), "error", err)
 			sleep(ctx, outagePause)
 		case err != nil:
 			return nil, err

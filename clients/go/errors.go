@@ -147,6 +147,10 @@ func needsLogin(err error) bool {
 // isOutage tells whether a call failed only because no member completed it.
 func isOutage(err error) bool { return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUnknown) }
 
+// isFull tells whether a call was refused for lack of room, which may pass. A request that is too
+// large has the same code, but none of these reasons.
+func isFull(err error) bool { return refusedFor(err, "QUOTA") || refusedFor(err, "QUEUE_FULL") }
+
 func isLost(err error) bool {
 	_, lost := errors.AsType[*LostError](err)
 	return lost

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 )
@@ -20,6 +21,8 @@ var errMoved = &fault{"the client switched to another connection", true}
 
 type pool struct {
 	members []*member
+	// roundTrip is the duration of the last successful call that did not wait at the server.
+	roundTrip atomic.Int64
 
 	lock    sync.Mutex
 	current *route
@@ -94,6 +97,12 @@ func (p *pool) route() *route {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	return p.current
+}
+
+// patience returns how long to wait for a response. A limit below the link's round trip would replace
+// working connections again and again, and renewals would have to wait for the handshakes.
+func (p *pool) patience(least, most time.Duration) time.Duration {
+	return min(max(least, 2*time.Duration(p.roundTrip.Load())), most)
 }
 
 // borrow returns a connection to a member, and the function that gives it back.

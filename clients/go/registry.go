@@ -66,6 +66,12 @@ type Registered struct {
 	lock         sync.Mutex
 	health       Health
 	note         string
+	// drain is the drain that this process has started and not ended.
+	drain *wire.Drain
+	// recreated: the registry has lost the record, and the new one may still lack the drain.
+	recreated bool
+	// changing admits one change of the drain at a time.
+	changing chan struct{}
 }
 
 // Register registers an instance of a service, and keeps it registered.
@@ -91,7 +97,7 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	beating, stop := context.WithCancel(c.life)
 	r := &Registered{
 		client: c, registration: registration, stop: stop, changed: make(chan struct{}, 1),
-		replaced: make(chan struct{}), health: Passing,
+		replaced: make(chan struct{}), changing: make(chan struct{}, 1), health: Passing,
 	}
 	if instance.Check != nil {
 		r.health = Starting
@@ -129,7 +135,8 @@ func (r *Registered) SetHealth(health Health, note string) {
 
 // Drain takes the instance out of the resolvers' results while it stays registered, so that it can
 // finish its work. The deadline, rounded up to whole seconds, tells others when remaining work may be
-// cut off; 0 stands for five minutes. The instance stays drained until Undrain or Deregister.
+// cut off; 0 stands for five minutes. The instance stays drained until Undrain or Deregister, also
+// if it has to be registered again.
 func (r *Registered) Drain(ctx context.Context, deadline time.Duration) error {
 	drain := &wire.Drain{DeadlineS: roundUp(deadline, time.Second)}
 	return r.set(ctx, &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: drain}})
@@ -141,6 +148,54 @@ func (r *Registered) Undrain(ctx context.Context) error {
 }
 
 func (r *Registered) set(ctx context.Context, in *wire.SetInstanceRequest) error {
+	select {
+	case r.changing <- struct{}{}:
+		defer func() { <-r.changing }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+
+	err := r.sendChange(ctx, in)
+	if err == nil || in.GetUndrain() {
+		r.lock.Lock()
+		r.drain = in.GetDrain()
+		r.lock.Unlock()
+	}
+	return err
+}
+
+// restoreDrain repeats this process's drain on a recreated record.
+func (r *Registered) restoreDrain(ctx context.Context) error {
+	select {
+	case r.changing <- struct{}{}:
+		defer func() { <-r.changing }()
+	default:
+		// Heartbeats must not wait for Drain or Undrain. The next one tries again.
+		return nil
+	}
+
+	r.lock.Lock()
+	drain, recreated := r.drain, r.recreated
+	r.lock.Unlock()
+	if recreated && drain != nil {
+		in := &wire.SetInstanceRequest{Change: &wire.SetInstanceRequest_Drain{Drain: drain}, Force: true}
+		if err := r.sendChange(ctx, in); err != nil {
+			return err
+		}
+		offer(r.changed, struct{}{})
+	}
+
+	r.setRecreated(false)
+	return nil
+}
+
+func (r *Registered) setRecreated(recreated bool) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.recreated = recreated
+}
+
+func (r *Registered) sendChange(ctx context.Context, in *wire.SetInstanceRequest) error {
 	in.Service, in.Id = r.registration.GetService(), r.registration.GetId()
 	out := &wire.SetInstanceResponse{Outcome: wire.SetInstanceResponse_NOT_REGISTERED}
 
@@ -179,6 +234,10 @@ func (r *Registered) Deregister(ctx context.Context) error {
 func (r *Registered) state() (wire.Health, string) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
+	if r.recreated && r.drain != nil {
+		// Keeps traffic away until the drain is restored.
+		return wire.Health_HEALTH_STARTING, r.note
+	}
 	return wire.Health(r.health), r.note
 }
 
@@ -194,7 +253,7 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 	if ttl == 0 {
 		ttl = ttlDefault
 	}
-	next := now()
+	next, least := now(), ttl/6
 	for {
 		next = next.after(time.Duration(float64(ttl/3) * (0.9 + 0.2*rand.Float64())))
 		timer := time.NewTimer(next.until())
@@ -207,11 +266,22 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 			return
 		}
 		next = now()
-		result, err := r.beatOnce(ctx, ttl/6)
+		bound := r.client.pool.patience(least, ttl/2)
+		result, err := r.beatOnce(ctx, bound)
+		if result.GetOutcome() == wire.HeartbeatResult_ALIVE {
+			err = r.restoreDrain(ctx)
+		}
 		if ctx.Err() != nil {
 			return
 		}
 		if err != nil {
+			if _, isFault := errors.AsType[*fault](err); !isFault {
+				r.client.log(slog.LevelWarn, "cannot keep the instance registered",
+					"service", r.registration.GetService(), "id", r.registration.GetId(), "error", err)
+			} else if next.elapsed() >= bound {
+				// The link may be slow rather than dead.
+				least = 2 * bound
+			}
 			sleep(ctx, min(pauses.pause(), ttl/6))
 			offer(r.changed, struct{}{})
 			continue
@@ -226,6 +296,7 @@ func (r *Registered) beat(ctx context.Context, ttl time.Duration) {
 		if result.GetTtlS() > 0 {
 			ttl = time.Duration(result.GetTtlS()) * time.Second
 		}
+		least = ttl / 6
 	}
 }
 
@@ -252,6 +323,7 @@ func (r *Registered) beatOnce(ctx context.Context, bound time.Duration) (*wire.H
 		return result, err
 	}
 
+	r.setRecreated(true)
 	told, err := r.register(ctx, false)
 	ours := told.GetInstance().GetRegistration().GetIncarnation() == r.registration.GetIncarnation()
 	switch {

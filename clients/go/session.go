@@ -45,6 +45,8 @@ type Session struct {
 	// lock makes a renewal's report and its TTL take effect together.
 	lock  sync.Mutex
 	times deadline
+	// refusal is the text of the last refusal since a renewal was confirmed.
+	refusal string
 	ledger
 }
 
@@ -113,7 +115,7 @@ func (s *Session) Remaining() time.Duration {
 func (s *Session) remaining() time.Duration {
 	left := s.times.stopAt().until()
 	if left == 0 || s.life.Err() != nil {
-		s.lose(notRenewed)
+		s.lose(because(notRenewed, s.refusal))
 		return 0
 	}
 	return left
@@ -209,6 +211,11 @@ func (s *Session) beat() error {
 
 	sent := now()
 	out, err := s.sendBeat(tracks)
+	if refused, ok := errors.AsType[*RefusedError](err); ok {
+		s.lock.Lock()
+		s.refusal = refused.Text
+		s.lock.Unlock()
+	}
 	if err != nil {
 		return err
 	}
@@ -256,6 +263,7 @@ func (s *Session) confirm(out *wire.BeatResponse, sent moment, floor int64) erro
 
 	// The response may arrive too late, for example if this process was suspended.
 	if s.remaining() > 0 {
+		s.refusal = ""
 		s.times = s.times.renewed(time.Duration(beat.GetTtl())*time.Second, sent, now())
 	}
 	return nil

@@ -223,9 +223,10 @@ class Acquisition(abc.ABC):
 
         try:
             response = await self.cluster.call(path, request, wait=wait, sent=self._unanswered)
-        except (Unavailable, OutcomeUnknown):
+        except (Unavailable, OutcomeUnknown) as error:
             if _clock.now() >= give_up:
                 raise
+            log.warning("repeating the request for %s: %s", self.subject, error)
             return {}
         except Lost as error:
             self.session.loss.set(str(error))

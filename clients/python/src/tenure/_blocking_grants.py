@@ -244,15 +244,16 @@ class Election:
     def run(self, lead: Callable[[Term], object], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
 
-        The other arguments are those of `lead`. After a lost term or an outage, the candidate stands
-        again. Any other error of the function ends this.
+        The other arguments are those of `lead`. After a lost term, an outage, or a candidacy that met a
+        full quota or queue, the candidate stands again. Any other error of the function ends this.
         """
         source = self._election.lead(value, **candidate)
         candidacy = Candidacy(source, Term)
         retry = call(lambda: Retry(source))
-        while not retry.is_over:
+        while retry.begin():
             try:
                 with candidacy as term:
+                    retry.is_standing = False
                     call_to_completion(lead, term)
             except Error as error:
                 run(retry.after(error))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import secrets
 import socket
 from collections.abc import Awaitable, Mapping
@@ -21,7 +22,7 @@ from ._latch import Latch, wait_any
 from ._observer import Event, Leader, leader_of, observe
 from ._responses import Message
 from ._scope import Scope, Scopes
-from .errors import Busy, Closed, Deadlock, Error, Lost, OutcomeUnknown, Stale, Unavailable
+from .errors import Busy, Closed, Deadlock, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
 
 
 @dataclass(frozen=True)
@@ -89,14 +90,15 @@ class Election:
     async def run(self, lead: Callable[[Term], Awaitable[object]], value: str = "", **candidate: Any) -> None:
         """Call `lead` for each term, until `stop` or the client's `close`. Returning from it resigns.
 
-        The other arguments are those of `Election.lead`. After a lost term or an outage, the candidate
-        stands again. Any other error of `lead` ends this.
+        The other arguments are those of `Election.lead`. After a lost term, an outage, or a candidacy
+        that met a full quota or queue, the candidate stands again. Any other error of `lead` ends this.
         """
         candidacy = self.lead(value, **candidate)
         retry = Retry(candidacy)
-        while not retry.is_over:
+        while retry.begin():
             try:
                 async with candidacy as term:
+                    retry.is_standing = False
                     await lead(term)
             except Error as error:
                 await retry.after(error)
@@ -126,6 +128,17 @@ class Retry:
         candidacy._scope = election._scopes.open()
         self._ends = (election._stopped, candidacy._scope.closed)
         self._backoff = Backoff()
+        self._wait = math.inf if candidacy._wait is None else candidacy._wait
+        self._give_up = math.inf
+        #: Whether an error comes from the candidacy rather than from the application's function.
+        self.is_standing = False
+
+    def begin(self) -> bool:
+        """Start an attempt to be elected. Return false if the loop is over."""
+        if not self.is_standing:
+            self.is_standing = True
+            self._give_up = _clock.now() + self._wait
+        return not self.is_over
 
     @property
     def is_over(self) -> bool:
@@ -135,6 +148,8 @@ class Retry:
     async def after(self, error: Error) -> None:
         """Pause before the next candidacy, or raise `error` if standing again does not help."""
         is_temporary = isinstance(error, (Lost, Stale, Unavailable, OutcomeUnknown))
+        if isinstance(error, Refused) and error.reason in ("QUOTA", "QUEUE_FULL"):
+            is_temporary = self.is_standing and _clock.now() < self._give_up
         if not is_temporary and not (self.is_over and isinstance(error, Closed)):
             raise error
         if not await wait_any(*self._ends, timeout=self._backoff.pause()):

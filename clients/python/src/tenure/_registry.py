@@ -35,6 +35,8 @@ class Registered:
         self._ttl, self._changed = _TTL_DEFAULT, Latch()
         self._beating: asyncio.Task[None] | None = None
         self._drain: Message | None = None
+        #: The registry has lost the record, and the new one may still lack the drain.
+        self._is_recreated = False
         self._check: Check | None = None
         self._checking: asyncio.Task[None] | None = None
         self._replaced: list[Callable[[], object]] = []
@@ -174,10 +176,21 @@ class Registered:
     async def __aexit__(self, *_error: object) -> None:
         await best_effort(self.deregister())
 
+    @property
+    def _reported_health(self) -> str:
+        # Keeps traffic away until the drain is restored.
+        return "HEALTH_STARTING" if self._is_recreated and self._drain else self._health
+
+    async def _restore_drain(self) -> None:
+        if self._drain is not None:
+            await self._set({**self._drain, "force": True})
+            self._changed.set("due")
+        self._is_recreated = False
+
     async def _register(self, takeover: bool) -> Message:
         request = {
             "registration": self._registration,
-            "health": self._health,
+            "health": self._reported_health,
             "note": self._note,
             "takeover": takeover,
         }
@@ -185,15 +198,15 @@ class Registered:
 
     async def _register_again(self) -> bool:
         """Register what the registry has lost. Return false if another process has taken the ID."""
+        self._is_recreated = True
         told = await self._register(False)
-        if self._drain is not None and told.get("outcome") == "REGISTERED":
-            await self._set({**self._drain, "force": True})
         known = told.get("instance", {}).get("registration", {})
         is_ours = int(known.get("incarnation", 0)) == self._registration["incarnation"]
         return told.get("outcome") == "REGISTERED" or (told.get("outcome") == "SUPERSEDED" and is_ours)
 
     async def _beat(self) -> None:
         backoff, sent = Backoff(), _clock.now()
+        round_trip = 0.0
         while True:
             due = sent + self._ttl / 3 * random.uniform(0.9, 1.1)
             await wait_any(self._changed, timeout=due - _clock.now())
@@ -203,18 +216,25 @@ class Registered:
                 "service": self._registration["service"],
                 "id": self._registration["id"],
                 "incarnation": self._registration["incarnation"],
-                "health": self._health,
+                "health": self._reported_health,
                 "note": self._note,
             }
+            timeout = min(max(self._ttl / 6, round_trip * 2), self._ttl / 2)
             try:
                 told = await self._scopes.current().cluster.once(
-                    "/v1/registry/beat", {"heartbeats": [heartbeat]}, self._ttl / 6
+                    "/v1/registry/beat", {"heartbeats": [heartbeat]}, timeout
                 )
+                round_trip = _clock.now() - now
                 result = told["results"][0]
                 if result.get("outcome") == "NOT_REGISTERED":
                     result = {"outcome": "ALIVE" if await self._register_again() else "SUPERSEDED"}
+                if self._is_recreated and result.get("outcome") == "ALIVE":
+                    await self._restore_drain()
             except (Fault, Error) as error:
-                log.info("cannot send the heartbeat of instance %s: %s", heartbeat["id"], error)
+                # The link may be slow rather than dead.
+                round_trip = _clock.now() - now
+                report = log.info if isinstance(error, Fault) else log.warning
+                report("cannot keep instance %s registered: %s", heartbeat["id"], error)
                 self._changed.set("due")
                 await asyncio.sleep(min(backoff.pause(), self._ttl / 6))
                 continue

@@ -33,6 +33,8 @@ class Session:
         #: The lease ID. Keys can be attached to it.
         self.id = identity
         self.loss = Latch()
+        #: The last refusal since a renewal was confirmed.
+        self._refusal = ""
         self._process = os.getpid()
         self._tasks = [cluster.spawn(self._renew())]
         self._timer = cluster.loop.call_soon(self._watch_deadline)
@@ -71,7 +73,9 @@ class Session:
             return 0.0
         left = self.deadline.stop_at - _clock.now()
         if left <= 0:
-            self.loss.set("no renewal was confirmed in time")
+            self.loss.set(
+                "no renewal was confirmed in time" + (f": {self._refusal}" if self._refusal else "")
+            )
         return 0.0 if self.loss.reason else left
 
     @property
@@ -132,6 +136,8 @@ class Session:
                 return
             except (Fault, Error) as error:
                 # Any other error is retried, more often as the deadline approaches.
+                if isinstance(error, Refused):
+                    self._refusal = str(error)
                 self._on_renewal(error)
                 await asyncio.sleep(min(backoff.pause(), max(self.remaining / 8, 0.02)))
                 continue
@@ -140,6 +146,7 @@ class Session:
             if not self.remaining:
                 return
             self.deadline = self.deadline.renewed(ttl, sent, _clock.now())
+            self._refusal = ""
             self._on_renewal(None)
             backoff = Backoff()
             due = self.deadline.beat_at(random.random())
