@@ -360,6 +360,7 @@ fn is_registered(reply: &RegisterResponse, registration: &Registration) -> bool 
 async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
     let mut drain_due = false;
+    let mut round_trip = Duration::ZERO;
     loop {
         if drain_due {
             drain_due = shared.restore_drain().await.is_err();
@@ -370,10 +371,13 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
             () = sleep_until(due) => {}
             () = shared.changed.notified() => {}
         }
-        let desired = shared.desired.lock().clone();
+
+        let mut desired = shared.desired.lock().clone();
         let now = Moment::now();
+        let limit = (2 * round_trip).clamp(ttl / 6, ttl / 2);
         let answer =
-            client.once(ttl / 6, |channel| async { registry(channel).beat(desired.heartbeat()).await }).await;
+            client.once(limit, |channel| async { registry(channel).beat(desired.heartbeat()).await }).await;
+        round_trip = Moment::now().since(now);
         let told = match answer {
             Ok((_, reply)) => reply.results.into_iter().next().unwrap_or_default(),
             Err(Fault::NotConnected(_) | Fault::NotDone(_) | Fault::Lost(_) | Fault::Answered(_)) => {
@@ -385,7 +389,11 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
         match told.outcome() {
             Beaten::Alive => (ttl, sent) = (time_of(&told, ttl), now),
             Beaten::NotRegistered | Beaten::Unspecified => {
-                drain_due = true;
+                // A draining instance must not be routable until its drain is restored.
+                drain_due = shared.drain.lock().is_some();
+                if drain_due {
+                    desired.health = Health::Starting;
+                }
                 let reply = register(&client, &desired, false).await;
                 match reply {
                     Ok(reply) if is_registered(&reply, &desired.registration) => sent = now,

@@ -329,7 +329,7 @@ async fn drained_instance_is_drained_again_after_its_record_was_lost() {
     cluster.wipe(0);
     until("it is registered and drained", || async {
         let found = client.operate().lookup(Default::default()).await.unwrap_or_default();
-        found.instances.first().is_some_and(|instance| !instance.routable)
+        found.instances.first().is_some_and(|instance| instance.drain.is_some())
     })
     .await;
 }
