@@ -30,7 +30,7 @@ pub async fn wait<P: Primitives>(primitives: &P, root: &Root, place: &QueuePlace
     Ok(watch_place(primitives, root, place).await?.0)
 }
 
-/// Like [`wait`], but fails if [`super::leave`] has ended the acquisition.
+/// Like [`wait`], but fails if [`super::leave()`] has ended the acquisition.
 pub async fn wait_unless_left<P: Primitives>(
     primitives: &P,
     root: &Root,
