@@ -70,6 +70,7 @@ pub const ROOMS: &[(&str, u8)] = &[
     ("config", 2),
     ("simulation", 2),
     ("background", 3),
+    ("bulk", 3),
     ("transport", 3),
     ("credentials", 4),
     ("peers", 4),
