@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
 
 use crate::simulation::{self, EndedEarly};
 
@@ -60,12 +61,19 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         return Ok(work());
     }
 
-    let core = CORES.acquire().await.map_err(|_| EndedEarly)?;
-    simulation::blocking(move || {
-        let _core = core;
-        work()
-    })
-    .await
+    // A task waits for the core, because the caller may not be polled again: a response body is not
+    // while its client does not read. Dropping the set cancels the task.
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let core = CORES.acquire().await;
+        simulation::blocking(move || {
+            let _core = core;
+            work()
+        })
+        .await
+    });
+
+    task.join_next().await.and_then(Result::ok).unwrap_or(Err(EndedEarly))
 }
 
 /// Drops a large value on a blocking thread.
