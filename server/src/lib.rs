@@ -2,6 +2,7 @@
 
 pub mod api;
 pub mod background;
+pub mod budget;
 pub mod bulk;
 mod checks;
 pub mod clock;

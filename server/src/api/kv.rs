@@ -2,8 +2,8 @@
 
 use std::pin::Pin;
 
+use futures::Stream;
 use futures::future::Either;
-use futures::{Stream, stream};
 use tenure_grpc::etcdserverpb::kv_server::Kv;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::*;
@@ -13,7 +13,8 @@ use tenure_state::{Response as Outcome, Revision, check, txn};
 use tonic::{Code, Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, identity, reserved, status};
+use super::{caller, identity, reply, reserved, status};
+use crate::budget::Budget;
 use crate::node::{Permits, Quota, Reader, Sweeper, Writer};
 
 pub struct KvService {
@@ -23,6 +24,7 @@ pub struct KvService {
     pub permits: Permits,
     pub quota: Quota,
     pub sweeper: Sweeper,
+    pub budget: Budget,
     pub txn_operations_max: usize,
 }
 
@@ -64,6 +66,11 @@ fn mismatched(outcome: &Outcome) -> Status {
     Status::internal(format!("tenure: the cluster answered another question: {outcome:?}"))
 }
 
+/// Returns the approximate memory of a response in bytes.
+fn memory(response: &RangeResponse) -> usize {
+    response.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 150).sum()
+}
+
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
@@ -74,7 +81,8 @@ impl Kv for KvService {
         check::range(&request).map_err(|refusal| status::refused(&refusal))?;
         let (mut response, revision) = self.reader.range(Some(author), &request).await.map_err(status::of)?;
         response.header = self.header(revision);
-        Ok(Response::new(response))
+        let reservation = self.budget.reserve(memory(&response)).await?;
+        Ok(reply::unary(response, reservation))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -86,7 +94,7 @@ impl Kv for KvService {
         self.quota.admit(request.key.len() + request.value.len()).await.map_err(status::of)?;
         match self.write(author, Operation::Put(request), guards).await? {
             (Outcome::Put(response), header) => {
-                Ok(Response::new(PutResponse { header: Some(header), ..response }))
+                Ok(reply::charged(PutResponse { header: Some(header), ..response }, &self.budget))
             }
             (other, _) => Err(mismatched(&other)),
         }
@@ -106,11 +114,11 @@ impl Kv for KvService {
         };
         match self.write(author, operation, guards).await? {
             (Outcome::DeleteRange(response), header) => {
-                Ok(Response::new(DeleteRangeResponse { header: Some(header), ..response }))
+                Ok(reply::charged(DeleteRangeResponse { header: Some(header), ..response }, &self.budget))
             }
             (Outcome::Txn(parts), header) => {
                 let response = reserved::sum(parts.responses);
-                Ok(Response::new(DeleteRangeResponse { header: Some(header), ..response }))
+                Ok(reply::charged(DeleteRangeResponse { header: Some(header), ..response }, &self.budget))
             }
             (other, _) => Err(mismatched(&other)),
         }
@@ -125,7 +133,7 @@ impl Kv for KvService {
             let (mut response, revision) =
                 self.reader.txn(Some(&author), &request).await.map_err(status::of)?;
             response.header = self.header(revision);
-            return Ok(Response::new(response));
+            return Ok(reply::charged(response, &self.budget));
         }
         self.quota.admit(txn::put_bytes(&request)).await.map_err(status::of)?;
         let (operation, asked) = match reserved::spare(&request)? {
@@ -137,7 +145,7 @@ impl Kv for KvService {
                 if let Some(asked) = asked {
                     reserved::restore_response(&asked, &mut response);
                 }
-                Ok(Response::new(TxnResponse { header: Some(header), ..response }))
+                Ok(reply::charged(TxnResponse { header: Some(header), ..response }, &self.budget))
             }
             (other, _) => Err(mismatched(&other)),
         }
@@ -186,9 +194,8 @@ impl Kv for KvService {
         }
         let (mut whole, revision) = self.reader.range(Some(&author), &request).await.map_err(status::of)?;
         whole.header = self.header(revision);
-        let chunks =
-            chunks(whole).into_iter().map(|chunk| Ok(RangeStreamResponse { range_response: Some(chunk) }));
-        Ok(Response::new(Box::pin(stream::iter(chunks))))
+        let reservation = self.budget.reserve(memory(&whole)).await?;
+        Ok(reply::split(whole, chunks, reservation))
     }
 }
 
@@ -197,7 +204,7 @@ impl Kv for KvService {
 const FIRST_CHUNK_KEYS: usize = 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
-fn chunks(mut whole: RangeResponse) -> Vec<RangeResponse> {
+fn chunks(mut whole: RangeResponse) -> Vec<RangeStreamResponse> {
     let kvs = std::mem::take(&mut whole.kvs);
     let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
     for kv in kvs {
@@ -210,5 +217,5 @@ fn chunks(mut whole: RangeResponse) -> Vec<RangeResponse> {
         chunk.push(kv);
     }
     chunks.push(RangeResponse { kvs: chunk, ..whole });
-    chunks
+    chunks.into_iter().map(|chunk| RangeStreamResponse { range_response: Some(chunk) }).collect()
 }

@@ -1,5 +1,5 @@
-//! Replaces the gRPC library's refusal of a message that is too large by etcd's. Clients compare
-//! code and text.
+//! Handles large messages where the gRPC library cannot. Replaces its refusal of a too large request
+//! by etcd's, because clients compare code and text, and inserts the body of a large response.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -62,7 +62,9 @@ where
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<F::Output> {
-        let response = ready!(Pin::new(&mut self.answer).poll(task))?;
+        let mut response = ready!(Pin::new(&mut self.answer).poll(task))?;
+        super::reply::substitute(&mut response);
+
         let Some(bytes) = too_large(response.headers()) else { return Poll::Ready(Ok(response)) };
         let text = format!("grpc: received message larger than max ({bytes} vs. {})", self.bytes_max);
         Poll::Ready(Ok(Status::new(Code::ResourceExhausted, text).into_http()))

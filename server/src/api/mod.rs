@@ -23,6 +23,7 @@ mod needs;
 mod reason;
 mod reflection;
 mod registry;
+mod reply;
 mod reserved;
 mod revisions;
 mod sessions;
@@ -52,6 +53,7 @@ use tenure_grpc::v3electionpb::election_server::ElectionServer;
 use tenure_grpc::v3lockpb::lock_server::LockServer;
 use tokio::sync::watch::Receiver;
 
+use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::node::Node;
 use crate::transport::{Named, Services};
@@ -69,21 +71,21 @@ const MESSAGE_OVERHEAD: usize = 512 << 10;
 /// finished.
 const WHOLE_READS_MAX: usize = 4;
 
-/// Limits that the services check before they propose anything.
-#[derive(Clone, Copy, Debug)]
+/// Limits of requests and responses.
 pub struct Limits {
+    pub budget: Budget,
     pub request_bytes_max: usize,
     pub txn_operations_max: usize,
 }
 
 impl Limits {
     /// Returns the size of the largest message that is read.
-    pub fn message_bytes_max(self) -> usize {
+    pub fn message_bytes_max(&self) -> usize {
         self.request_bytes_max + MESSAGE_OVERHEAD
     }
 
     /// Returns a layer for the routes that refuses too large messages in etcd's words.
-    pub fn message_size(self) -> MessageSizeLayer {
+    pub fn message_size(&self) -> MessageSizeLayer {
         MessageSizeLayer { bytes_max: self.message_bytes_max() }
     }
 }
@@ -94,7 +96,7 @@ pub fn services(
     node: &Node,
     cluster: ClusterId,
     member: MemberId,
-    limits: Limits,
+    limits: &Limits,
     credentials: Credentials,
     checks: CheckResults,
     stopping: &Receiver<bool>,
@@ -156,7 +158,7 @@ pub fn services(
     ])
 }
 
-fn kv(headers: Headers, node: &Node, limits: Limits) -> kv::KvService {
+fn kv(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {
     kv::KvService {
         headers,
         reader: node.reader.clone(),
@@ -164,6 +166,7 @@ fn kv(headers: Headers, node: &Node, limits: Limits) -> kv::KvService {
         permits: node.permits(),
         quota: node.quota.clone(),
         sweeper: node.sweeper.clone(),
+        budget: limits.budget.clone(),
         txn_operations_max: limits.txn_operations_max,
     }
 }

@@ -228,7 +228,19 @@ fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
             Limits::REQUEST_BYTES_MOST
         )));
     }
+
+    for (flag, bytes, most) in [
+        ("max-response-bytes", flags.max_response_bytes, Limits::RESPONSE_BYTES_MOST),
+        ("response-budget-bytes", flags.response_budget_bytes, 1 << 40),
+    ] {
+        if let Some(bytes) = bytes.filter(|bytes| !(1 << 20..=most).contains(bytes)) {
+            return Err(Error::check(format!("--{flag}[{bytes}] must be from 1MiB to {}GiB", most >> 30)));
+        }
+    }
+
     Ok(Limits {
+        response_bytes_max: flags.max_response_bytes,
+        response_budget_bytes: flags.response_budget_bytes,
         quota_bytes: match flags.quota_backend_bytes {
             0 => Some(Limits::QUOTA_BYTES_DEFAULT),
             given => u64::try_from(given).ok(),

@@ -171,6 +171,14 @@ pub(super) struct LimitFlags {
     /// Size of one request.
     #[arg(long, default_value = "1572864", value_name = "SIZE", value_parser = bytes)]
     pub max_request_bytes: u64,
+    /// Memory for one response; larger reads must use paging. By default a quarter of the machine's or container's memory, at most
+    /// 2GiB. Not in etcd.
+    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    pub max_response_bytes: Option<u64>,
+    /// Memory that responses in flight share; further reads wait, and one larger response at a time is sent beside it. By default an
+    /// eighth of the machine's or container's memory, at most 256MiB. Not in etcd.
+    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    pub response_budget_bytes: Option<u64>,
     /// Streams that one client connection may have open.
     #[arg(long, default_value = "4294967295", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_concurrent_streams: u32,

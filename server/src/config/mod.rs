@@ -231,6 +231,9 @@ pub struct Limits {
     pub txn_ops_max: usize,
     /// 1 to [`Limits::REQUEST_BYTES_MOST`].
     pub request_bytes_max: usize,
+    /// Memory for one response, and for all in flight. `None`: follows the available memory.
+    pub response_bytes_max: Option<u64>,
+    pub response_budget_bytes: Option<u64>,
     /// Maximum number per client connection; at least 1.
     pub concurrent_streams_max: u32,
 }
@@ -240,6 +243,8 @@ impl Limits {
     /// Upper bound of `request_bytes_max`. A request passes through the Raft log in one piece, and
     /// every member holds it in memory more than once.
     pub const REQUEST_BYTES_MOST: u64 = 1 << 30;
+    /// Upper bound of `response_bytes_max`. gRPC clients accept no larger message.
+    pub const RESPONSE_BYTES_MOST: u64 = 2 << 30;
 }
 
 /// HTTP/2 pings between server and client.

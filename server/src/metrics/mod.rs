@@ -15,6 +15,7 @@
 //! | `consensus` | leaders, applied entries, responses of other members          |
 //! | `changes`   | changes of keys, and the events that they stand for           |
 //! | `leases`    | grants, renewals, ends, delays                                |
+//! | `responses` | the memory budget for responses                               |
 //! | `process`   | figures of the operating system about this process            |
 //! | `slow`      | limits the log lines about slow operations                    |
 
@@ -26,6 +27,7 @@ mod grpc;
 mod leases;
 mod process;
 mod registry;
+mod responses;
 mod slow;
 
 use std::sync::Arc;
@@ -40,6 +42,7 @@ pub use grpc::{Call, Grpc, Kind, Method};
 pub use leases::Leases;
 pub use process::Process;
 pub use registry::{CONTENT_TYPE, Labels, Named, Registry};
+pub use responses::Responses;
 use slow::Slow;
 
 /// The metrics that the node counts.
@@ -50,6 +53,7 @@ pub struct Meters {
     pub peers: PeerFamily,
     pub changes: Changes,
     pub leases: Leases,
+    pub responses: Responses,
 }
 
 impl Meters {
@@ -62,6 +66,7 @@ impl Meters {
             peers: PeerFamily::new(registry.clone()),
             changes: Changes::new(registry),
             leases: Leases::new(registry),
+            responses: Responses::new(registry),
         }
     }
 

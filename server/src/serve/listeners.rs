@@ -11,7 +11,7 @@ use tenure_grpc::coalesced::CoalescedWrites;
 use tokio::sync::watch;
 use tower_layer::Layer;
 
-use super::{Error, stopped};
+use super::{Error, memory, stopped};
 use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
@@ -77,7 +77,12 @@ pub fn serve_clients(
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) {
+    let budget = memory::response_budget(&config.limits, node.meters.responses.clone());
+    // Ends with the runtime, because responses are still sent while the member stops.
+    tokio::spawn(budget.clone().supervise());
+
     let api_limits = api::Limits {
+        budget,
         request_bytes_max: config.limits.request_bytes_max,
         txn_operations_max: config.limits.txn_ops_max,
     };
@@ -85,7 +90,7 @@ pub fn serve_clients(
     let credentials = api::Credentials::new(node, passwords, front.tokens);
     let identities = api::IdentityLayer::new(node, credentials.clone());
     let Identity { cluster, member, .. } = *identity;
-    let services = api::services(node, cluster, member, api_limits, credentials, front.checks, stopping);
+    let services = api::services(node, cluster, member, &api_limits, credentials, front.checks, stopping);
     let gateway = GatewayLayer::new(config.http.clone(), front.pages, api_limits.message_bytes_max());
     let measured = api::MeasuredLayer::new(front.grpc);
     let service = identities.layer(api_limits.message_size().layer(services));

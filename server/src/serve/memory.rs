@@ -1,5 +1,45 @@
-//! Sizes of the caches. The others shrink with the one for values, so that one flag fits a member to a
-//! small machine. Each cache takes memory only as it is used.
+//! Sizes of the caches and of the budget for responses. The other caches shrink with the one for
+//! values, so that one flag fits a member to a small machine. Each takes memory only as it is used.
+
+use std::path::Path;
+
+use crate::budget::Budget;
+use crate::config::Limits;
+use crate::metrics::Responses;
+
+/// Creates the budget for responses. Sizes without a flag follow the available memory.
+pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
+    let memory = available(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
+    let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(256 << 20));
+    let single = limits.response_bytes_max.unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_MOST));
+
+    let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+    Budget::new(size(shared), size(single), meters)
+}
+
+/// Returns the machine's memory in bytes, or a lower limit of this process's cgroup or one above it.
+/// Returns `None` on systems other than Linux.
+fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
+        let kib: u64 = text.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
+        kib.checked_mul(1024)
+    });
+
+    let mut limits = Vec::from_iter(machine);
+    for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
+        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => continue,
+        };
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit = read(&Path::new(root).join(group).join(file));
+            limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
+        }
+    }
+
+    limits.into_iter().min()
+}
 
 /// Upper limits in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,7 +49,7 @@ pub struct CacheSizes {
     /// The latest changes, from which watchers are served.
     pub changes: usize,
     /// The newest log entries. They are about to be applied, or needed by a follower that is
-    /// slightly behind. Others are read from the log's files, which the kernel still has in memory.
+    /// slightly behind. Others are read from the log's files.
     pub log_entries: u64,
     /// Blocks of the database's files.
     pub blocks: u64,
@@ -38,6 +78,27 @@ impl CacheSizes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn available_memory_is_the_lowest_limit() {
+        let in_group = |group: &str| {
+            available(|path| {
+                Some(String::from(match path.to_str()? {
+                    "/proc/meminfo" => "MemTotal:   8 kB\nMemFree:   1 kB\n",
+                    "/proc/self/cgroup" => group,
+                    "/sys/fs/cgroup/pod/member/memory.max" => "max\n",
+                    "/sys/fs/cgroup/pod/memory.max" => "5000\n",
+                    "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "3000\n",
+                    _ => return None,
+                }))
+            })
+        };
+
+        assert_eq!(in_group("0::/\n"), Some(8192));
+        assert_eq!(in_group("0::/pod/member\n"), Some(5000));
+        assert_eq!(in_group("5:cpu:/docker/a\n4:memory:/docker/a\n"), Some(3000));
+        assert_eq!(available(|_| None), None);
+    }
 
     #[test]
     fn the_other_caches_shrink_with_the_one_for_values_but_do_not_grow() {

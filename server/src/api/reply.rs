@@ -1,0 +1,217 @@
+//! Sends large responses in frames, without copying or encoding them as a whole.
+//!
+//! tonic encodes a message in one step. So a handler returns an empty message, with the real body in
+//! an extension of the response, and [`substitute`] exchanges the two.
+
+mod parts;
+#[cfg(test)]
+mod tests;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
+use http_body::Frame;
+use parking_lot::Mutex;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Response, Status};
+
+use crate::budget::{Budget, Client, FRAME_BYTES, Refused, Reservation, TooLarge};
+use crate::bulk;
+pub use parts::Divisible;
+use parts::Parts;
+
+/// Number of list elements up to which a message is measured on the runtime's thread.
+const INLINE_ELEMENTS_MAX: usize = 4_096;
+const FRAMES_PER_TURN: usize = 2;
+/// Size up to which the small messages of a stream are sent together.
+const BATCH_BYTES: usize = 32 << 10;
+
+type Messages<M> = BoxStream<'static, Result<M, Status>>;
+
+impl From<TooLarge> for Status {
+    fn from(error: TooLarge) -> Status {
+        Status::resource_exhausted(format!("tenure: {error}"))
+    }
+}
+
+impl From<Refused> for Status {
+    fn from(error: Refused) -> Status {
+        match error {
+            Refused::TooLarge(error) => error.into(),
+            Refused::Congested => Status::unavailable(format!("tenure: {error}")),
+        }
+    }
+}
+
+/// Returns the response of a unary call, whose memory was reserved before it was built.
+pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> {
+    if !reservation.is_counted() && size(&message).is_some_and(|bytes| bytes <= FRAME_BYTES) {
+        return Response::new(message);
+    }
+
+    with_body(M::default(), frames(message, |message| [message], |_| reservation))
+}
+
+/// Returns the response of a unary call that has reserved nothing, and charges it to the budget.
+pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
+    if let Some(bytes) = size(&message) {
+        return unary(message, budget.charge(bytes));
+    }
+
+    let budget = budget.clone();
+    with_body(M::default(), frames(message, |message| [message], move |bytes| budget.charge(bytes)))
+}
+
+/// Returns a stream of the messages into which `split` divides `whole`.
+pub fn split<W: Divisible, M: Divisible>(
+    whole: W,
+    split: fn(W) -> Vec<M>,
+    reservation: Reservation,
+) -> Response<Messages<M>> {
+    with_body(stream::empty().boxed(), frames(whole, split, |_| reservation))
+}
+
+/// A message of a stream.
+pub enum Item<M> {
+    Ready(M),
+    /// Whole messages that the stream encodes itself, with gRPC's prefixes.
+    Encoded(Messages<Bytes>),
+}
+
+/// Returns a stream whose messages may be large. It ends at the first error. `items` must not hold
+/// a reservation, because it is not polled while its client does not read.
+pub fn streaming<M: Divisible>(
+    items: impl Stream<Item = Result<Item<M>, Status>> + Send + 'static,
+) -> Response<Messages<M>> {
+    let mut items = Box::pin(items.fuse());
+    let mut large: Option<Messages<Bytes>> = None;
+
+    let body = stream::poll_fn(move |task| {
+        let mut batch = Vec::new();
+        while batch.len() < BATCH_BYTES {
+            if let Some(frames) = &mut large {
+                if !batch.is_empty() {
+                    break;
+                }
+                if let Some(frame) = ready!(frames.poll_next_unpin(task)) {
+                    return Poll::Ready(Some(frame));
+                }
+                large = None;
+            }
+
+            match items.poll_next_unpin(task) {
+                Poll::Ready(Some(Ok(Item::Ready(message)))) => match size(&message) {
+                    Some(bytes) if bytes <= FRAME_BYTES => parts::append(&message, bytes, &mut batch),
+                    _ => large = Some(frames(message, |message| [message], |_| Reservation::default())),
+                },
+                Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large = Some(frames),
+                Poll::Ready(Some(Err(status))) => large = Some(stream::iter([Err(status)]).boxed()),
+                idle if batch.is_empty() => return idle.map(|_| None),
+                _ => break,
+            }
+        }
+        Poll::Ready(Some(Ok(batch.into())))
+    });
+
+    with_body(stream::empty().boxed(), body.boxed())
+}
+
+/// Replaces the body of a response that one of this module's functions has made.
+pub fn substitute(response: &mut http::Response<Body>) {
+    if let Some(Substitute(frames)) = response.extensions_mut().remove() {
+        *response.body_mut() = Body::new(WithTrailers(frames.lock().take()));
+    }
+}
+
+/// The real body. Extensions must be `Clone` and `Sync`.
+#[derive(Clone)]
+struct Substitute(Arc<Mutex<Option<Messages<Bytes>>>>);
+
+fn with_body<T>(placeholder: T, frames: Messages<Bytes>) -> Response<T> {
+    let mut response = Response::new(placeholder);
+    response.extensions_mut().insert(Substitute(Arc::new(Mutex::new(Some(frames)))));
+    response
+}
+
+/// Returns the encoded size of a message, or `None` if computing it would take too long.
+fn size(message: &impl Divisible) -> Option<usize> {
+    (message.elements() <= INLINE_ELEMENTS_MAX).then(|| message.encoded_len())
+}
+
+/// Returns the frames of the messages that `split` makes. `reserve` gets their encoded size.
+fn frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
+    whole: W,
+    split: fn(W) -> I,
+    reserve: impl FnOnce(usize) -> Reservation + Send + 'static,
+) -> Messages<Bytes> {
+    let is_inline = whole.elements() <= INLINE_ELEMENTS_MAX;
+    let divide = move || Parts::of(split(whole));
+    let send = move |parts: Result<Parts, Status>| match parts {
+        Ok(parts) => send(reserve(parts.length()), parts),
+        Err(status) => stream::iter([Err(status)]).boxed(),
+    };
+    if is_inline {
+        return send(divide());
+    }
+
+    // In a task of its own, so that a cancelled call does not drop the message on this thread, and
+    // the budget can cancel the response even if its body is never polled.
+    let divided = bulk::run(divide).unwrap_or_else(|error| Err(Status::unavailable(error.to_string())));
+    let task = tokio::spawn(Client::current().scope(divided.map(send)));
+    task.map_err(|error| Status::unavailable(error.to_string())).try_flatten_stream().boxed()
+}
+
+fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
+    let parts = Arc::new(Mutex::new(Some(parts)));
+    let unsent = Arc::downgrade(&parts);
+    reservation.start_sending(move || drop(unsent.upgrade().and_then(|parts| parts.lock().take())));
+
+    let frames = stream::try_unfold((parts, reservation, 0), |(parts, reservation, sent)| async move {
+        if parts.lock().as_ref().is_some_and(|parts| parts.length() == 0) {
+            return Ok(None);
+        }
+        if sent % FRAMES_PER_TURN == 1 {
+            reservation.start_encoding();
+            bulk::turn().await;
+        }
+
+        let frame = parts.lock().as_mut().map(Parts::next_frame).ok_or_else(|| {
+            Status::unavailable("tenure: the response was not read in time; retry, or use paging")
+        })?;
+        Ok(Some((reservation.frame(frame), (parts, reservation, sent + 1))))
+    });
+    frames.boxed()
+}
+
+/// A gRPC body: frames, then the status. `None` once it has ended.
+struct WithTrailers(Option<Messages<Bytes>>);
+
+impl http_body::Body for WithTrailers {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(frames) = &mut self.0 else { return Poll::Ready(None) };
+        let status = match ready!(frames.poll_next_unpin(task)) {
+            Some(Ok(frame)) => return Poll::Ready(Some(Ok(Frame::data(frame)))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+
+        self.0 = None;
+        let mut trailers = http::HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_none()
+    }
+}

@@ -1,0 +1,222 @@
+//! The memory budget for responses in flight. A read reserves the size of its response before it
+//! loads any value, and the memory returns as the bytes leave. docs/limits.md has the rules.
+//!
+//! | file     | content                                                |
+//! |----------|--------------------------------------------------------|
+//! | `client` | the connection that a reservation is charged to        |
+//! | `ledger` | what is reserved, and the order of those that wait     |
+//! | `stalls` | takes memory back from clients that do not read        |
+
+mod client;
+mod ledger;
+mod stalls;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::metrics::Responses;
+pub use client::Client;
+use ledger::{Ledger, Ticket};
+
+/// Size up to which a response is not counted. Its request takes about as much memory.
+pub const FREE_BYTES: usize = 4 << 10;
+/// Approximate size of the frames in which a counted response is sent.
+pub const FRAME_BYTES: usize = 64 << 10;
+
+/// A response that can never be sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the response needs at least {bytes} bytes of memory, and the limit is {bytes_max}; use paging (set a \
+     limit and continue after the last key), or raise --max-response-bytes"
+)]
+pub struct TooLarge {
+    pub bytes: usize,
+    pub bytes_max: usize,
+}
+
+/// The reason why memory was not reserved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+    #[error(
+        "the memory for responses is held by clients that do not read them; retry, use paging, or raise \
+         --response-budget-bytes"
+    )]
+    Congested,
+}
+
+/// A member's budget. Clones share it.
+#[derive(Clone)]
+pub struct Budget(Arc<Shared>);
+
+struct Shared {
+    bytes_max: usize,
+    ledger: Mutex<Ledger>,
+    meters: Responses,
+}
+
+impl Budget {
+    /// Creates a budget of `shared_bytes`. Beside it, one response at a time may take up to
+    /// `bytes_max`. The caller must run [`Budget::supervise`].
+    pub fn new(shared_bytes: usize, bytes_max: usize, meters: Responses) -> Budget {
+        let ledger = Mutex::new(Ledger::new(shared_bytes));
+        meters.budget.set(shared_bytes as f64);
+        meters.limit.set(bytes_max as f64);
+
+        Budget(Arc::new(Shared { bytes_max, ledger, meters }))
+    }
+
+    /// Returns the size of the largest response.
+    pub fn bytes_max(&self) -> usize {
+        self.0.bytes_max
+    }
+
+    /// Checks that a response of this size can ever be sent.
+    pub fn check(&self, bytes: usize) -> Result<(), TooLarge> {
+        if bytes <= self.0.bytes_max {
+            return Ok(());
+        }
+
+        self.0.meters.too_large.increment(1);
+        Err(TooLarge { bytes, bytes_max: self.0.bytes_max })
+    }
+
+    /// Waits for memory, and charges it to the [`Client`] of the current task. Cancel-safe.
+    ///
+    /// The caller must hold no other reservation, or it may wait for itself.
+    pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Refused> {
+        self.check(bytes)?;
+        if bytes <= FREE_BYTES {
+            return Ok(Reservation::default());
+        }
+
+        let (ticket, granted) = self.0.ledger.lock().request(Client::current(), bytes);
+        let reservation = Reservation(Some((self.clone(), ticket)));
+        if let Some(granted) = granted {
+            self.0.meters.delayed.increment(1);
+            granted.await.map_err(|_| Refused::Congested)?;
+        }
+
+        Ok(reservation)
+    }
+
+    /// Counts memory that is already in use, even beyond the budget. Later reservations wait for it.
+    pub fn charge(&self, bytes: usize) -> Reservation {
+        if bytes <= FREE_BYTES {
+            return Reservation::default();
+        }
+
+        let ticket = self.0.ledger.lock().charge(Client::current(), bytes);
+        Reservation(Some((self.clone(), ticket)))
+    }
+
+    /// Cancels the responses of clients that do not read, and updates the gauges. Never returns.
+    pub async fn supervise(self) {
+        loop {
+            // Time is counted in ticks, so a pause of this process is not held against clients.
+            tokio::time::sleep(stalls::TICK).await;
+            self.tick();
+        }
+    }
+
+    fn tick(&self) {
+        let meters = &self.0.meters;
+        let mut ledger = self.0.ledger.lock();
+        let outcome = ledger.tick();
+        meters.reserved.set(ledger.reserved() as f64);
+        meters.waiting.set(ledger.waiting() as f64);
+        drop(ledger);
+
+        meters.congested.increment(outcome.refused);
+        meters.cancelled.increment(outcome.cancelled.len() as u64);
+        if let Some((client, _)) = outcome.cancelled.first() {
+            tracing::warn!(
+                "remote-addr" = client.address(),
+                responses = outcome.cancelled.len(),
+                "cancelled responses that their clients did not read, or read too slowly while others \
+                 waited for memory (--response-budget-bytes)"
+            );
+        }
+
+        for (client, cancel) in outcome.cancelled {
+            cancel();
+            if !client.is_multiplexed() {
+                client.disconnect();
+            }
+        }
+        outcome.disconnected.iter().for_each(Client::disconnect);
+    }
+}
+
+/// Memory for one response. Dropping it returns all but the frames that are still buffered. The
+/// default value counts nothing.
+#[derive(Default)]
+pub struct Reservation(Option<(Budget, Ticket)>);
+
+impl Reservation {
+    /// Returns whether this takes anything from the budget.
+    pub fn is_counted(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Records that the response now waits for its client. If the client does not read, `cancel` is
+    /// called from another task, and must free the response.
+    pub fn start_sending(&self, cancel: impl FnOnce() + Send + 'static) {
+        if let Some((budget, ticket)) = &self.0 {
+            budget.0.ledger.lock().start_sending(*ticket, Box::new(cancel));
+        }
+    }
+
+    /// Records that the client waits for this member, until the next [`Reservation::frame`].
+    pub fn start_encoding(&self) {
+        if let Some((budget, ticket)) = &self.0 {
+            budget.0.ledger.lock().start_encoding(*ticket);
+        }
+    }
+
+    /// Wraps a frame of the response. Its size returns to the budget when the transport drops it.
+    pub fn frame(&self, bytes: Vec<u8>) -> Bytes {
+        let Some((budget, ticket)) = &self.0 else { return bytes.into() };
+
+        budget.0.ledger.lock().buffer(*ticket, bytes.len());
+        Bytes::from_owner(Frame { bytes, budget: budget.clone(), ticket: *ticket })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if let Some((budget, ticket)) = &self.0 {
+            budget.0.ledger.lock().close(*ticket);
+        }
+    }
+}
+
+impl fmt::Debug for Reservation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reservation").field("is_counted", &self.is_counted()).finish()
+    }
+}
+
+struct Frame {
+    bytes: Vec<u8>,
+    budget: Budget,
+    ticket: Ticket,
+}
+
+impl AsRef<[u8]> for Frame {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Frame {
+    fn drop(&mut self) {
+        self.budget.0.ledger.lock().sent(self.ticket, self.bytes.len());
+    }
+}

@@ -1,0 +1,68 @@
+//! The connection that a reservation is charged to. A connection runs all its requests in its own
+//! task, so the task identifies it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::FutureExt;
+use futures::future::{AbortHandle, Abortable};
+
+tokio::task_local! {
+    static CURRENT: Client;
+}
+
+/// A connection, as the budget knows it.
+#[derive(Clone, Default)]
+pub struct Client(Arc<Connection>);
+
+#[derive(Default)]
+struct Connection {
+    address: Option<SocketAddr>,
+    abort: Option<AbortHandle>,
+    is_multiplexed: AtomicBool,
+}
+
+impl Client {
+    /// Runs a connection until it ends or the budget disconnects it.
+    pub fn serve(address: Option<SocketAddr>, connection: impl Future) -> impl Future<Output = ()> {
+        let (abort, registration) = AbortHandle::new_pair();
+        let client = Client(Arc::new(Connection { address, abort: Some(abort), ..Connection::default() }));
+
+        client.scope(Abortable::new(connection, registration)).map(drop)
+    }
+
+    /// Makes this the current client of a future that runs in another task.
+    pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, future)
+    }
+
+    /// Returns the connection of the current task. Other tasks get a new client for each call.
+    pub fn current() -> Client {
+        CURRENT.try_with(Client::clone).unwrap_or_default()
+    }
+
+    /// Records that the connection carries concurrent calls, so that it outlives a cancelled one.
+    pub fn set_multiplexed(&self) {
+        self.0.is_multiplexed.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_multiplexed(&self) -> bool {
+        self.0.is_multiplexed.load(Ordering::Relaxed)
+    }
+
+    /// Returns a number that is unique while a clone of this client exists.
+    pub(super) fn id(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
+    pub(super) fn address(&self) -> String {
+        self.0.address.map(|address| address.to_string()).unwrap_or_default()
+    }
+
+    pub(super) fn disconnect(&self) {
+        if let Some(abort) = &self.0.abort {
+            abort.abort();
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Takes memory back from clients that do not read. Only time in which a response waits for its
+//! client counts, so a busy member does not blame clients for its own delays.
+
+use std::time::Duration;
+
+use super::ledger::{Account, CLASSES, Cancel, Class, Holder, Ledger};
+use super::{Client, FRAME_BYTES};
+
+const TICKS_PER_SECOND: usize = 4;
+pub const TICK: Duration = Duration::from_millis(1000 / TICKS_PER_SECOND as u64);
+
+/// Time for which a client may read nothing while other requests wait, and while none does.
+pub const CONTENDED_TICKS: usize = 3 * TICKS_PER_SECOND;
+pub const UNCONTENDED_TICKS: usize = 60 * TICKS_PER_SECOND;
+/// Minimum rate of a connection while others wait. A link of 1 Mbit/s is faster.
+pub const BYTES_PER_TICK_MIN: usize = 100_000 / TICKS_PER_SECOND;
+/// Time that a request may lose to stalled clients before it is refused.
+pub const LOST_TICKS_MAX: usize = 30 * TICKS_PER_SECOND;
+
+/// What the caller must do once it has unlocked the ledger.
+#[derive(Default)]
+pub struct Outcome {
+    pub cancelled: Vec<(Client, Cancel)>,
+    pub disconnected: Vec<Client>,
+    /// Number of waiting requests that were refused.
+    pub refused: u64,
+}
+
+impl Ledger {
+    /// Advances the time by one [`TICK`].
+    pub fn tick(&mut self) -> Outcome {
+        let mut outcome = Outcome::default();
+        let mut stalled = [0; CLASSES];
+        for account in self.accounts.values_mut() {
+            account.cancel_stalled(&mut self.classes, &mut stalled, &mut outcome);
+        }
+
+        for (class, count) in stalled.into_iter().enumerate() {
+            self.classes[class].ticks_since_stall += 1;
+            if count > 0 {
+                outcome.refused += self.redistribute(class, count);
+            }
+        }
+
+        if !outcome.cancelled.is_empty() {
+            outcome.disconnected = self.over_abandoned_limit();
+        }
+        outcome
+    }
+
+    /// Passes on the memory of `stalled` responses. Returns the number of refused requests.
+    fn redistribute(&mut self, index: usize, stalled: usize) -> u64 {
+        let class = &mut self.classes[index];
+        class.lost_ticks += std::mem::take(&mut class.ticks_since_stall).min(2 * CONTENDED_TICKS);
+
+        let mut refused = 0;
+        for account in self.accounts.values_mut() {
+            while let Some(oldest) = account.shares[index].waiters.first_entry()
+                && class.lost_ticks - oldest.get().lost_ticks >= LOST_TICKS_MAX
+            {
+                oldest.remove();
+                refused += 1;
+            }
+        }
+
+        // Clients that arrived with a stalled one have probably stalled too. In order of arrival, a
+        // new request would wait until each of them has timed out.
+        self.promote_newest(index, stalled);
+        for client in self.accounts.keys().copied().collect::<Vec<_>>() {
+            self.requeue(client, index);
+        }
+        self.grant(index);
+
+        refused
+    }
+
+    /// Returns the connections to close so that the frames of cancelled responses take no more than
+    /// the smallest class. Nothing else removes frames from the HTTP/2 library's buffers.
+    fn over_abandoned_limit(&self) -> Vec<Client> {
+        let mut accounts: Vec<_> = self.accounts.values().filter(|account| account.abandoned > 0).collect();
+        accounts.sort_unstable_by_key(|account| account.abandoned);
+
+        let mut total = 0;
+        let excess = accounts.into_iter().skip_while(|account| {
+            total += account.abandoned;
+            total <= self.classes[0].capacity
+        });
+        excess.map(|account| account.client.clone()).collect()
+    }
+}
+
+impl Account {
+    fn cancel_stalled(&mut self, classes: &mut [Class], stalled: &mut [usize], outcome: &mut Outcome) {
+        let id = self.client.id();
+        let others_wait = |class: &Class| class.queue.values().any(|client| *client != id);
+
+        let mut sending = 0;
+        let mut delays_others = false;
+        for (share, class) in self.shares.iter().zip(&*classes) {
+            let count = share.holders.values().filter(|holder| holder.awaits_client).count();
+            sending += count;
+            delays_others |= count > 0 && others_wait(class);
+        }
+
+        self.idle_ticks = if sending > 0 { self.idle_ticks + 1 } else { 0 };
+        self.deficit = if delays_others { self.deficit + BYTES_PER_TICK_MIN } else { 0 };
+        let ticks_behind = self.idle_ticks.max(self.deficit / BYTES_PER_TICK_MIN);
+        // The responses of a connection share its link, so each may wait for a frame of every other.
+        let round_ticks = sending * FRAME_BYTES / BYTES_PER_TICK_MIN;
+
+        for ((share, class), stalled) in self.shares.iter_mut().zip(classes).zip(stalled) {
+            let timeout = if others_wait(class) { CONTENDED_TICKS } else { UNCONTENDED_TICKS };
+            let stream_timeout = if share.waiters.is_empty() { timeout } else { CONTENDED_TICKS };
+            let has_stalled = |_: &i64, holder: &mut Holder| {
+                holder.idle_ticks += usize::from(holder.awaits_client);
+                holder.awaits_client
+                    && (ticks_behind > timeout || holder.idle_ticks > stream_timeout + round_ticks)
+            };
+
+            for (_, holder) in share.holders.extract_if(.., has_stalled) {
+                share.reserved -= holder.reserved;
+                class.reserved -= holder.reserved;
+                self.abandoned += holder.buffered;
+                *stalled += 1;
+                outcome.cancelled.extend(holder.cancel.map(|cancel| (self.client.clone(), cancel)));
+            }
+        }
+    }
+}
