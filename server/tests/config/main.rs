@@ -4,6 +4,9 @@
 #![allow(clippy::unwrap_used)]
 
 mod cluster;
+mod errors;
+mod file;
+mod flags;
 mod tls;
 
 use std::ffi::OsString;

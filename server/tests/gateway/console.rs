@@ -3,45 +3,35 @@
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tenure_harness::http::Request;
 use tenure_harness::{Cluster, Launch, Server};
 
-use crate::http::exchange;
-
 fn ask(port: u16, method: &str, path: &str, headers: &str, body: &str) -> (String, String) {
-    let length = body.len();
-    let answer = exchange(
-        port,
-        &format!(
-            "{method} {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
-        ),
-    );
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    (head.to_ascii_lowercase(), body.to_owned())
+    let response = Request { method, path, host: "127.0.0.1", headers, body }.send(port);
+    (response.head.to_ascii_lowercase(), response.body)
 }
 
-const HERE: &str = "Host: 127.0.0.1\r\n";
-
 fn settings(port: u16) -> Value {
-    serde_json::from_str(&ask(port, "GET", "/ui/settings", HERE, "").1).unwrap()
+    serde_json::from_str(&ask(port, "GET", "/ui/settings", "", "").1).unwrap()
 }
 
 #[test]
 fn browsers_get_the_console_and_keep_it() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let (head, page) = ask(port, "GET", "/ui/", HERE, "");
+    let (head, page) = ask(port, "GET", "/ui/", "", "");
     assert!(head.contains(" 200 ") && page.contains("start.js"), "{head}");
     let policy = head.lines().find(|line| line.starts_with("content-security-policy: ")).unwrap();
     assert!(policy.contains("default-src 'none'") && policy.contains(&server.endpoint()), "{policy}");
     let tag = head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap();
-    let again = ask(port, "GET", "/ui/main.js", &format!("{HERE}If-None-Match: {tag}\r\n"), "");
+    let again = ask(port, "GET", "/ui/main.js", &format!("If-None-Match: {tag}\r\n"), "");
     assert!(again.0.contains(" 304 ") && again.1.is_empty(), "{again:?}");
-    assert!(ask(port, "GET", "/ui/nothing.js", HERE, "").0.contains(" 404 "));
+    assert!(ask(port, "GET", "/ui/nothing.js", "", "").0.contains(" 404 "));
 
-    let visit = ask(port, "GET", "/", &format!("{HERE}Accept: text/html,*/*\r\n"), "");
+    let visit = ask(port, "GET", "/", "Accept: text/html,*/*\r\n", "");
     assert!(visit.0.contains(" 302 ") && visit.0.contains("location: /ui/"), "{visit:?}");
-    assert!(ask(port, "GET", "/", &format!("{HERE}Accept: */*\r\n"), "").0.contains(" 404 "), "as etcd");
-    assert!(ask(port, "GET", "/ui/", "Host: evil.example\r\n", "").0.contains(" 421 "));
+    assert!(ask(port, "GET", "/", "Accept: */*\r\n", "").0.contains(" 404 "), "as etcd");
+    assert_eq!(Request { host: "evil.example", ..Request::get("/ui/") }.send(port).status, 421);
 }
 
 #[test]
@@ -55,7 +45,7 @@ fn it_acts_only_where_that_is_allowed() {
     assert_eq!(settings(with("--console=read").launch.client_port)["actions"], json!(false));
     assert_eq!(settings(with("--console=full").launch.client_port)["actions"], json!(true));
     let off = with("--console=off");
-    assert!(ask(off.launch.client_port, "GET", "/ui/", HERE, "").0.contains(" 404 "));
+    assert!(ask(off.launch.client_port, "GET", "/ui/", "", "").0.contains(" 404 "));
 
     let server = Server::start();
     let port = server.launch.client_port;
@@ -66,7 +56,7 @@ fn it_acts_only_where_that_is_allowed() {
         ("user/grant", json!({ "user": "root", "role": "root" })),
         ("enable", json!({})),
     ] {
-        let (head, _) = ask(port, "POST", &format!("/v3/auth/{path}"), HERE, &body.to_string());
+        let (head, _) = ask(port, "POST", &format!("/v3/auth/{path}"), "", &body.to_string());
         assert!(head.contains(" 200 "), "{path}");
     }
     assert_eq!(settings(port)["actions"], json!(true));
@@ -77,7 +67,7 @@ fn the_page_of_another_member_goes_on_here() {
     let cluster = Cluster::start(2);
     let here = cluster.members[0].launch.client_port;
     let ask_from = |origin: &str| {
-        let headers = format!("{HERE}Origin: {origin}\r\n");
+        let headers = format!("Origin: {origin}\r\n");
         ask(here, "POST", "/v3/kv/range", &headers, r#"{"key":"Zm9v"}"#).0
     };
     let other = cluster.members[1].endpoint();
@@ -90,19 +80,19 @@ fn the_page_of_another_member_goes_on_here() {
 fn the_servers_own_values_are_decoded() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let opened = ask(port, "POST", "/v1/sessions/open", HERE, r#"{"ttl":"60","labels":{"host":"a"}}"#).1;
+    let opened = ask(port, "POST", "/v1/sessions/open", "", r#"{"ttl":"60","labels":{"host":"a"}}"#).1;
     let opened: Value = serde_json::from_str(&opened).unwrap();
     // All keys below `/_tenure/session/`.
     let range = r#"{"key":"L190ZW51cmUvc2Vzc2lvbi8=","range_end":"L190ZW51cmUvc2Vzc2lvbjA="}"#;
-    let found: Value = serde_json::from_str(&ask(port, "POST", "/v3/kv/range", HERE, range).1).unwrap();
+    let found: Value = serde_json::from_str(&ask(port, "POST", "/v3/kv/range", "", range).1).unwrap();
     let record = json!({ "key": found["kvs"][0]["key"], "value": found["kvs"][0]["value"] });
     let asked = json!({ "records": [record, { "key": "Zm9v", "value": "YmFy" }] });
     let told: Value =
-        serde_json::from_str(&ask(port, "POST", "/ui/decode", HERE, &asked.to_string()).1).unwrap();
+        serde_json::from_str(&ask(port, "POST", "/ui/decode", "", &asked.to_string()).1).unwrap();
     assert_eq!(told["records"][0]["type"], json!("tenure.v1.Session"));
     assert_eq!(told["records"][0]["value"]["labels"], opened["session"]["labels"]);
     assert_eq!(told["records"][1], json!({}));
     for nonsense in ["", "{}", r#"{"records":[{"key":"%"}]}"#] {
-        assert!(ask(port, "POST", "/ui/decode", HERE, nonsense).0.contains(" 400 "), "{nonsense}");
+        assert!(ask(port, "POST", "/ui/decode", "", nonsense).0.contains(" 400 "), "{nonsense}");
     }
 }

@@ -1,8 +1,8 @@
-//! A minimal HTTP/1.1 client that returns the lines of a stream before the stream ends.
+//! Sends recorded requests, and returns the responses in the form of recordings.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
+
+use tenure_harness::http::{Request, Response};
 
 use crate::transcript::Exchange;
 
@@ -17,72 +17,18 @@ pub fn ask(port: u16, request: &Exchange, lines: usize) -> Exchange {
 /// Like [`ask`], but regards the response as complete if nothing arrives for `patience`.
 pub fn ask_briefly(port: u16, request: &Exchange, lines: usize, patience: Duration) -> Exchange {
     let Exchange { method, path, body, headers, .. } = request;
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: {}\r\n{headers}\r\n",
-        body.len()
-    );
-    let mut connection = connect(port, patience);
-    // A server that refuses a body may close the connection before the body is sent.
-    let _ = connection.write_all(head.as_bytes()).and_then(|()| connection.write_all(body.as_bytes()));
-    let mut answer = Vec::new();
-    let mut piece = [0; 16 << 10];
-    loop {
-        let told = parse(&answer);
-        let is_stream =
-            told.as_ref().is_some_and(|told| told.lines.iter().any(|line| line.starts_with("{\"result\"")));
-        if is_stream && told.as_ref().is_some_and(|told| told.lines.len() >= lines) {
-            return told.unwrap();
-        }
-        match connection.read(&mut piece) {
-            Ok(0) => return told.expect("an answer"),
-            Ok(count) => answer.extend_from_slice(&piece[..count]),
-            // Nothing arrived in time.
-            Err(_) => return told.unwrap_or_else(|| Exchange::get(path)),
-        }
-    }
+    let headers = &format!("Content-Type: application/json\r\n{headers}");
+    let request = Request { method, headers, ..Request::post(path, body) };
+
+    let is_enough = |response: &Response| {
+        let received = body_lines(response);
+        let is_stream = received.iter().any(|line| line.starts_with("{\"result\""));
+        is_stream && received.len() >= lines
+    };
+    let Some(response) = request.send_until(port, patience, is_enough) else { return Exchange::get(path) };
+    Exchange { lines: body_lines(&response), status: response.status, ..Exchange::get("") }
 }
 
-/// Returns the head of the response to a request without a body.
-pub fn head(port: u16, request: &str) -> String {
-    let answer = exchange(port, &format!("{request}Host: here\r\nConnection: close\r\n\r\n"));
-    answer.split("\r\n\r\n").next().unwrap().to_owned()
-}
-
-/// Sends a request unchanged, and returns everything that the server sends until it closes the
-/// connection.
-pub fn exchange(port: u16, request: &str) -> String {
-    let mut connection = connect(port, PATIENCE);
-    connection.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).unwrap();
-    answer
-}
-
-fn connect(port: u16, patience: Duration) -> TcpStream {
-    let connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    connection.set_read_timeout(Some(patience)).unwrap();
-    connection
-}
-
-/// Parses what has arrived so far. Returns `None` if the head is incomplete.
-fn parse(answer: &[u8]) -> Option<Exchange> {
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n")?;
-    let head = String::from_utf8_lossy(&answer[..end]).to_ascii_lowercase();
-    let status = head.split(' ').nth(1)?.parse().ok()?;
-    let body = &answer[end + 4..];
-    let body = if head.contains("transfer-encoding: chunked") { unchunked(body) } else { body.to_vec() };
-    let text = String::from_utf8_lossy(&body).into_owned();
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect();
-    Some(Exchange { lines, status, ..Exchange::get("") })
-}
-
-fn unchunked(mut body: &[u8]) -> Vec<u8> {
-    let mut whole = Vec::new();
-    while let Some(end) = body.windows(2).position(|two| two == b"\r\n") {
-        let size = usize::from_str_radix(std::str::from_utf8(&body[..end]).unwrap(), 16).unwrap();
-        let Some(chunk) = body.get(end + 2..end + 2 + size) else { break };
-        whole.extend_from_slice(chunk);
-        body = body.get(end + 2 + size + 2..).unwrap_or_default();
-    }
-    whole
+fn body_lines(response: &Response) -> Vec<String> {
+    response.body.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }

@@ -4,8 +4,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use tenure_harness::Server;
-
-use crate::http::exchange;
+use tenure_harness::http::{Request, send_raw};
 
 /// The parts of a response that callers use.
 #[derive(Debug, PartialEq)]
@@ -20,16 +19,8 @@ fn ask(port: u16, method: &str, path: &str, headers: &str, body: &str) -> Told {
 }
 
 fn ask_at(port: u16, host: &str, method: &str, path: &str, headers: &str, body: &str) -> Told {
-    let length = body.len();
-    let answer = exchange(
-        port,
-        &format!(
-            "{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
-        ),
-    );
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    let tag = head.lines().find_map(|line| line.strip_prefix("etag: ")).map(str::to_owned);
-    Told { status: head.split(' ').nth(1).unwrap().parse().unwrap(), tag, body: body.to_owned() }
+    let response = Request { method, path, host, headers, body }.send(port);
+    Told { status: response.status, tag: response.header("etag").map(str::to_owned), body: response.body }
 }
 
 #[test]
@@ -67,7 +58,7 @@ fn who_sends_too_much_learns_the_limit() {
     assert!(told.body.contains("--max-request-bytes"), "{}", told.body);
     // This client sends nothing before it is told to go on.
     let request = "PUT /v1/keys/large HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 9000000\r\n\r\n";
-    assert!(exchange(port, request).starts_with("HTTP/1.1 413 "));
+    assert_eq!(send_raw(port, request).status, 413);
     assert_eq!(ask(port, "GET", "/v1/keys/large", "", "").status, 404);
 }
 

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
+use tenure_harness::http::{Request, send_raw};
 use tenure_harness::{Launch, Server};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -131,12 +132,8 @@ fn pages_of_foreign_origins_change_nothing_unless_the_operator_says_so() {
     let port = server.launch.client_port;
     let put = |port: u16, host: &str, origin: &str| {
         let body = r#"{"key":"YQ==","value":"Yg=="}"#;
-        let headers =
-            format!("Host: {host}\r\n{origin}Content-Type: text/plain\r\nContent-Length: {}", body.len());
-        http::exchange(
-            port,
-            &format!("POST /v3/kv/put HTTP/1.1\r\n{headers}\r\nConnection: close\r\n\r\n{body}"),
-        )
+        let headers = &format!("{origin}Content-Type: text/plain\r\n");
+        Request { host, headers, ..Request::post("/v3/kv/put", body) }.send(port)
     };
     let count =
         |port: u16| http::ask(port, &Exchange::post("/v3/kv/range", r#"{"key":"YQ=="}"#), 1).lines.concat();
@@ -147,17 +144,18 @@ fn pages_of_foreign_origins_change_nothing_unless_the_operator_says_so() {
         ("evil.example", "Origin: http://evil.example\r\n"),
     ] {
         let refused = put(port, host, origin);
-        assert!(refused.starts_with("HTTP/1.1 403"), "{refused}");
-        assert!(refused.contains("--cors"), "{refused}");
-        assert!(!refused.to_ascii_lowercase().contains("access-control-allow-origin"), "{refused}");
+        assert_eq!(refused.status, 403, "{refused:?}");
+        assert!(refused.body.contains("--cors"), "{refused:?}");
+        assert_eq!(refused.header("access-control-allow-origin"), None);
         assert!(!count(port).contains("kvs"), "{host} {origin}");
     }
-    let preflight = http::head(port, "OPTIONS /v3/kv/range HTTP/1.1\r\nOrigin: http://evil.example\r\n");
-    assert!(preflight.starts_with("HTTP/1.1 403"), "{preflight}");
+    let headers = "Origin: http://evil.example\r\n";
+    let preflight = Request { method: "OPTIONS", headers, ..Request::get("/v3/kv/range") }.send(port);
+    assert_eq!(preflight.status, 403, "{preflight:?}");
     // The member's own page is allowed, and so is a program without an `Origin` header, whatever
     // host name it uses.
-    assert!(put(port, &own, &format!("Origin: http://{own}\r\n")).starts_with("HTTP/1.1 200"));
-    assert!(put(port, "any.name", "").starts_with("HTTP/1.1 200"));
+    assert_eq!(put(port, &own, &format!("Origin: http://{own}\r\n")).status, 200);
+    assert_eq!(put(port, "any.name", "").status, 200);
     assert!(count(port).contains("kvs"));
 
     let home = tempfile::tempdir().unwrap();
@@ -165,8 +163,8 @@ fn pages_of_foreign_origins_change_nothing_unless_the_operator_says_so() {
     launch.extra = vec!["--cors=*".to_owned()];
     let open = Server::start_as(launch, home);
     let told = put(open.launch.client_port, "any.name", "Origin: http://evil.example\r\n");
-    assert!(told.starts_with("HTTP/1.1 200"), "{told}");
-    assert!(told.to_ascii_lowercase().contains("access-control-allow-origin: *"), "{told}");
+    assert_eq!(told.status, 200, "{told:?}");
+    assert_eq!(told.header("access-control-allow-origin"), Some("*"));
 }
 
 #[test]
@@ -179,41 +177,36 @@ fn origins_hosts_and_the_gateway_itself_can_be_limited() {
     let server = Server::start_as(launch, home);
     let port = server.launch.client_port;
     let allowed = |origin: &str| {
-        let head = http::head(port, &format!("GET /version HTTP/1.1\r\nOrigin: {origin}\r\n"));
-        let named = head.to_ascii_lowercase().contains(&format!("access-control-allow-origin: {origin}\r\n"));
-        assert_eq!(head.starts_with("HTTP/1.1 200"), named, "{head}");
+        let headers = &format!("Origin: {origin}\r\n");
+        let response = Request { headers, ..Request::get("/version") }.send(port);
+        let named = response.header("access-control-allow-origin") == Some(origin);
+        assert_eq!(response.status == 200, named, "{response:?}");
         named
     };
     assert!(allowed("https://app.example.com"));
     assert!(!allowed("https://elsewhere.example.com"));
     assert_eq!(http::ask(port, &Exchange::post("/v3/kv/range", "{}"), 1).status, 404);
     assert_eq!(http::ask(port, &Exchange::get("/health"), 1).status, 200);
-    // The trailing `X-` turns the `Host` header that `head` appends into `X-Host`.
-    let head = http::head(port, "GET /version HTTP/1.0\r\nHost: rebound.example.com\r\nX-");
-    assert!(head.starts_with("HTTP/1.1 421") || head.starts_with("HTTP/1.0 421"), "{head}");
+    let response = send_raw(port, "GET /version HTTP/1.0\r\nHost: rebound.example.com\r\n\r\n");
+    assert_eq!(response.status, 421, "{response:?}");
 }
 
 #[test]
 fn unknown_fields_are_named_and_refused_if_the_sender_wants_that() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let post = |path: &str, headers: &str, body: &str| {
-        let length = body.len();
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nHost: here\r\n{headers}Connection: close\r\nContent-Length: {length}"
-        );
-        http::exchange(port, &format!("{head}\r\n\r\n{body}"))
-    };
+    let post =
+        |path: &str, headers: &str, body: &str| Request { headers, ..Request::post(path, body) }.send(port);
     let body = r#"{"locks":[{"name":"a"}],"owner_id":"x","wait_msec":0}"#;
     let refused = post("/v1/locks/acquire", "Prefer: handling=strict\r\n", body);
-    assert!(refused.starts_with("HTTP/1.1 400"), "{refused}");
-    assert!(refused.contains("wait_msec (did you mean wait_ms?)"), "{refused}");
+    assert_eq!(refused.status, 400, "{refused:?}");
+    assert!(refused.body.contains("wait_msec (did you mean wait_ms?)"), "{refused:?}");
     // The unknown field is ignored, and the response names it.
     let told = post("/v3/kv/put", "", r#"{"key":"YQ==","vaule":"Yg=="}"#);
-    assert!(told.starts_with("HTTP/1.1 200"), "{told}");
-    assert!(told.contains("tenure-unknown-fields: vaule (did you mean value?)\r\n"), "{told}");
+    assert_eq!(told.status, 200, "{told:?}");
+    assert_eq!(told.header("tenure-unknown-fields"), Some("vaule (did you mean value?)"));
     let told = post("/v3/kv/put", "Prefer: handling=strict\r\n", r#"{"key":"YQ==","value":"Yg=="}"#);
-    assert!(told.starts_with("HTTP/1.1 200") && !told.contains("tenure-unknown-fields"), "{told}");
+    assert_eq!((told.status, told.header("tenure-unknown-fields")), (200, None), "{told:?}");
 }
 
 type Socket = tokio_tungstenite::WebSocketStream<tokio::net::TcpStream>;

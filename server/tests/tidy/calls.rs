@@ -44,6 +44,8 @@ pub const CALLS: &[Call] = &[
             "server/src/main.rs",
             // Reads what the operating system reports about this process.
             "server/src/metrics/process.rs",
+            // Reads the memory limits of the machine and the cgroup.
+            "server/src/serve/memory.rs",
             "clients/cli/",
             "bench/",
             "proto/",
@@ -56,6 +58,8 @@ pub const CALLS: &[Call] = &[
             "server/disk/",
             "server/sim/",
             "server/src/planted.rs",
+            // Each log output has a writer thread.
+            "server/src/logging/",
             // Connections are tasks on these threads.
             "server/src/transport/threads.rs",
             "bench/",

@@ -29,7 +29,7 @@ struct Outcome {
 const OPENING: &str = "\
 # Flags
 
-*Made from the code by `server/tests/tidy.rs`; it is not written by hand.*
+*Made from the code by `server/tests/tidy/main.rs`; it is not written by hand.*
 
 Every flag of etcd 3.4 to 3.6 is here. None is passed over in silence: it works, or it gives a warning that says what it means here, or,
 where going on would take away something its author relies on, the server does not start.

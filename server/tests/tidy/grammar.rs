@@ -139,9 +139,21 @@ pub fn modules_named(code: &str) -> Vec<(usize, &str)> {
     named
 }
 
+/// Counts the lines that are neither blank nor comments.
+pub fn code_lines(text: &str) -> usize {
+    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//")).count()
+}
+
+/// Returns true if a doc comment has a code block that is not marked as `text`.
+pub fn has_doctest(text: &str) -> bool {
+    let lines = text.lines().map(str::trim);
+    let fences = lines.filter_map(|line| line.strip_prefix("/// ```").or(line.strip_prefix("//! ```")));
+    fences.step_by(2).any(|language| language != "text")
+}
+
 pub struct Function<'a> {
     pub name: &'a str,
-    /// Line of `fn`. `lines` counts from there to the closing brace.
+    /// Line of `fn`. `lines` counts the lines of code from there to the closing brace.
     pub line: usize,
     pub lines: usize,
 }
@@ -165,9 +177,9 @@ pub fn functions(code: &str) -> Vec<Function<'_>> {
             }
             depth == 0
         });
-        let end = closing.map_or(rest.len(), |(offset, _)| body + offset);
-        let (line, lines) = (code[..at].matches('\n').count() + 1, rest[..end].matches('\n').count() + 1);
-        functions.push(Function { name, line, lines });
+        let end = closing.map_or(rest.len(), |(offset, _)| body + offset + 1);
+        let line = code[..at].matches('\n').count() + 1;
+        functions.push(Function { name, line, lines: code_lines(&rest[..end]) });
     }
     functions
 }

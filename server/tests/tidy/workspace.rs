@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use super::grammar::code;
 
@@ -87,7 +88,13 @@ fn files(folder: &str, named: &dyn Fn(&str) -> bool, found: &mut Vec<String>) {
     }
 }
 
-pub fn sources() -> Vec<Source> {
+/// Returns all Rust files. They are read once for all tests.
+pub fn sources() -> &'static [Source] {
+    static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(read_sources);
+    &SOURCES
+}
+
+fn read_sources() -> Vec<Source> {
     let mut paths = Vec::new();
     files("", &|name| name.ends_with(".rs"), &mut paths);
     assert!(paths.len() > 50, "found only {} source files: is this the workspace?", paths.len());

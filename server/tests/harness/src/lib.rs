@@ -1,24 +1,30 @@
-//! Shared parts of the process-level tests of all crates: real servers on loopback, the real etcd
-//! programs, and waiting for conditions. This crate knows processes, ports and files, but nothing of what a test
-//! asserts.
+//! Test support for all crates: real servers on loopback, the etcd binaries, an HTTP client, waiting
+//! for conditions, and the test suites that run against more than one implementation.
 
 #![allow(clippy::unwrap_used)]
 
 mod certificates;
 mod cluster;
-mod http;
+pub mod http;
 mod peers;
 mod ports;
 mod program;
 mod server;
 mod wait;
 
+#[cfg(feature = "suites")]
+pub mod commands;
+#[cfg(feature = "suites")]
+pub mod conformance;
+#[cfg(feature = "suites")]
+pub mod script;
+
 pub use certificates::Authority;
 pub use cluster::Cluster;
 pub use http::{get, post};
 pub use peers::{Etcd, NEW, OLD};
 pub use ports::{free_port, free_ports};
-pub use program::{Finished, Program};
+pub use program::{Finished, Program, write_script};
 pub use server::{Launch, Server};
 pub use wait::{Deadline, eventually};
 

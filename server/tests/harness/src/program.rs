@@ -14,6 +14,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait::Deadline;
 
+/// Creates an executable script. A child process writes the file: if this process opened it, a process
+/// that another test starts could inherit the descriptor, and the script would fail with `ETXTBSY`.
+pub fn write_script(path: &Path, script: &str) {
+    let write = r#"printf %s "$1" > "$0" && chmod +x "$0""#;
+    let status = Command::new("sh").args(["-c", write]).arg(path).arg(script).status().unwrap();
+    assert!(status.success(), "cannot write {}", path.display());
+}
+
 /// A running program.
 pub struct Program {
     child: Child,

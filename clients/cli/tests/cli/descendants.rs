@@ -1,0 +1,254 @@
+//! Tests that all processes started by a command end before another client is granted what it held,
+//! however `tenure` itself ends. At a terminal, the command behaves as if it had been started
+//! directly.
+
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use serde_json::Value;
+
+use crate::fixture::running::{Running, until};
+use crate::fixture::{Cluster, free_ports, must, tenure};
+
+/// Starts three workers that ignore requests to stop: one in the background, one in another session
+/// whose parents have ended, and one that the command waits for.
+const JOB: &str = r#"
+worker='trap "" TERM HUP INT; echo $$ >> "$0"; while :; do sleep 0.1; done'
+sh -c "$worker" "$1" &
+setsid sh -c '(sh -c "$0" "$1" &) &' "$worker" "$1"
+sh -c "$worker" "$1"
+true
+"#;
+
+struct Job {
+    cluster: Cluster,
+    at: String,
+    home: tempfile::TempDir,
+}
+
+impl Job {
+    fn new() -> Job {
+        let home = tempfile::tempdir().unwrap();
+        let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
+        std::fs::write(home.path().join("job.sh"), JOB).unwrap();
+        Job { at: cluster.endpoint(0), cluster, home }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Runs the job through `tenure` with these arguments, and returns once all its workers run.
+    fn start(&self, pids: &str, words: &[&str]) -> Running {
+        let (script, pids) = (self.path("job.sh"), self.path(pids));
+        let command = ["--endpoints", &self.at, "--", "sh", script.to_str().unwrap(), pids.to_str().unwrap()];
+        let running = Running::start(&[words, &command[..]].concat());
+        until("all workers run", || workers(&pids).len() == 3);
+        running
+    }
+
+    fn show(&self, name: &str) -> Value {
+        serde_json::from_str(&must(&["show", name, "-o", "json", "--endpoints", &self.at])).unwrap()
+    }
+
+    /// Starts a successor whose command fails if one of the job's workers still exists.
+    fn successor(&self, pids: &str, words: &[&str]) -> Running {
+        let check = format!(
+            "for pid in $(cat {}); do test -e /proc/$pid && exit 1; done; true",
+            self.path(pids).display()
+        );
+        Running::start(
+            &[words, &["--wait", "100s", "--endpoints", &self.at, "--", "sh", "-c", &check]].concat(),
+        )
+    }
+
+    fn ended(&self, pids: &str) -> bool {
+        !workers(&self.path(pids)).into_iter().any(runs)
+    }
+}
+
+fn workers(pids: &Path) -> Vec<Pid> {
+    let text = std::fs::read_to_string(pids).unwrap_or_default();
+    text.lines().map(|line| Pid::from_raw(line.parse().unwrap()).unwrap()).collect()
+}
+
+fn runs(pid: Pid) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
+    // A process that has ended may still wait for its new parent to reap it.
+    test_kill_process(pid).is_ok() && !stat.contains(") Z ")
+}
+
+#[test]
+fn all_end_when_tenure_is_killed() {
+    let job = Job::new();
+    for words in [
+        &["lock", "killed"][..],
+        &["sem", "killed-permits", "--capacity", "1"],
+        &["elect", "killed-lead"],
+        &["register", "killed-service", "--port", "80"],
+    ] {
+        let running = job.start(words[1], words);
+        running.signal(Signal::KILL);
+        until("nobody is left", || job.ended(words[1]));
+    }
+    // The supervisor and the command are killed at the same moment.
+    let running = job.start("supervisor", &["lock", "supervisor"]);
+    let parent = running.pid().as_raw_nonzero().to_string();
+    assert!(Command::new("pkill").args(["-KILL", "-P", &parent]).status().unwrap().success());
+    assert_eq!(running.code(), 128 + 9);
+    assert!(job.ended("supervisor"));
+    job.cluster.stop();
+}
+
+#[test]
+fn the_next_holder_finds_nobody_of_the_last() {
+    let job = Job::new();
+    let pids = job.path("paused");
+    let look = format!("while read pid; do kill -0 $pid && echo $pid runs; done < {}; true", pids.display());
+    let running = job.start("paused", &["lock", "paused"]);
+    // While it is stopped, it can neither renew its session nor stop its command.
+    running.signal(Signal::STOP);
+    assert_eq!(must(&["lock", "paused", "--endpoints", &job.at, "--", "sh", "-c", &look]), "");
+    running.signal(Signal::CONT);
+    assert_eq!(running.code(), 76);
+
+    let running = job.start("broken", &["lock", "broken"]);
+    let locks = must(&["ls", "locks", "-o", "json", "--endpoints", &job.at]);
+    let locks: serde_json::Value = serde_json::from_str(&locks).unwrap();
+    let broken = locks["locks"].as_array().unwrap().iter().find(|lock| lock["name"] == "broken").unwrap();
+    let token = broken["holders"][0]["token"].to_string();
+    must(&["break", "broken", "--token", &token, "--endpoints", &job.at]);
+    assert_eq!(running.code(), 76);
+    assert!(job.ended("broken"));
+    job.cluster.stop();
+}
+
+/// The TTL exceeds the successors' time limit, so they start only after an acknowledgement.
+#[test]
+fn revocation_is_acknowledged_after_all_descendants_are_dead() {
+    let job = Job::new();
+    let leader = job.start("term", &["elect", "term", "--id", "a", "--ttl", "10m"]);
+    let successor = job.successor("term", &["elect", "term", "--id", "b"]);
+    until("the successor stands", || job.show("term")["election"]["candidates"][0] == "b");
+    must(&["transfer", "term", "--to", "b", "--deadline", "1s", "--force", "--endpoints", &job.at]);
+    assert_eq!((leader.code(), successor.code()), (76, 0));
+
+    let holder = job.start("lock", &["lock", "lock", "--ttl", "10m"]);
+    let successor = job.successor("lock", &["lock", "lock"]);
+    let session = &job.show("lock")["lock"]["holders"][0]["session"];
+    must(&["kill", session.as_str().unwrap(), "--endpoints", &job.at]);
+    assert_eq!((holder.code(), successor.code()), (76, 0));
+    job.cluster.stop();
+}
+
+#[test]
+fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
+    let job = Job::new();
+    let run = |words: &[&str]| tenure(&[&words[..1], &["--endpoints", &job.at], &words[1..]].concat());
+    let holder = job.start("x", &["lock", "x", "--ttl", "10m"]);
+    holder.signal(Signal::STOP);
+
+    let token = job.show("x")["lock"]["holders"][0]["token"].to_string();
+    let broken = run(&["break", "x", "--token", &token]);
+    assert_eq!(broken.stdout, b"broken\n");
+    assert!(String::from_utf8(broken.stderr).unwrap().contains("successors wait up to"));
+    assert_eq!(run(&["lock", "x", "--try", "--", "true"]).status.code(), Some(75));
+
+    let process = format!(":{}", holder.pid().as_raw_nonzero());
+    for words in [["why", "x"], ["show", "x"], ["ls", "locks"]] {
+        let text = String::from_utf8(run(&words).stdout).unwrap();
+        assert!(text.contains("revoked") && text.contains(&process), "{text}");
+    }
+
+    assert!(run(&["break", "x", "--token", &token, "--skip-delay"]).status.success());
+    assert!(run(&["lock", "x", "--wait", "100s", "--", "true"]).status.success());
+    job.cluster.stop();
+}
+
+#[test]
+fn what_a_command_leaves_in_the_background_may_finish_and_is_then_stopped() {
+    let job = Job::new();
+    let (pids, written) = (job.path("left"), job.path("written"));
+    let script = format!(
+        "setsid sleep 1000 > /dev/null 2>&1 & echo $! > {}; (sleep 0.3; echo done > {}) &",
+        pids.display(),
+        written.display()
+    );
+    let words = |flags: &[&'static str]| {
+        let words = [&["lock", "x", "--endpoints", &job.at], flags, &["--", "sh", "-c", &script]].concat();
+        tenure(&words)
+    };
+    let output = words(&[]);
+    let complaint = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() && complaint.contains("sleep ("), "{complaint}");
+    assert!(job.ended("left"));
+    assert_eq!(std::fs::read_to_string(&written).unwrap(), "done\n", "it needed a moment more");
+
+    assert!(words(&["--keep-background"]).status.success());
+    let daemon = workers(&pids)[0];
+    assert!(runs(daemon));
+    kill_process(daemon, Signal::KILL).unwrap();
+    job.cluster.stop();
+}
+
+/// A shell in its own terminal.
+struct Terminal {
+    script: std::process::Child,
+    shown: Arc<Mutex<String>>,
+}
+
+impl Terminal {
+    fn open() -> Terminal {
+        let mut command = Command::new("script");
+        command.args(["-qec", "bash --norc --noprofile -i", "/dev/null"]).env("PS1", "$ ");
+        let mut script = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (shown, mut output) = (Arc::new(Mutex::new(String::new())), script.stdout.take().unwrap());
+        let screen = shown.clone();
+        std::thread::spawn(move || {
+            let mut bytes = [0; 1024];
+            while let Ok(count @ 1..) = output.read(&mut bytes) {
+                screen.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
+            }
+        });
+        Terminal { script, shown }
+    }
+
+    fn type_in(&mut self, keys: &str) {
+        self.script.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
+    }
+
+    fn shows(&self, text: &str) {
+        until(&format!("{text:?} is shown"), || self.shown.lock().unwrap().contains(text));
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // This closes the terminal, which also ends the shell.
+        let _ = self.script.kill();
+        let _ = self.script.wait();
+    }
+}
+
+#[test]
+fn at_a_terminal_a_command_is_read_suspended_continued_and_interrupted_as_usual() {
+    let job = Job::new();
+    let mut terminal = Terminal::open();
+    // The command's output must differ from the typed text, because the terminal echoes that.
+    let lock = format!("{} lock t --ttl 60s --endpoints {} -- sh -c ", env!("CARGO_BIN_EXE_tenure"), job.at);
+    terminal
+        .type_in(&format!("{lock} 'echo as\"\"k; read word; echo got:$word; sleep 1000'; echo code:$?\n"));
+    terminal.shows("ask\r\n");
+    terminal.type_in("blue\n");
+    terminal.shows("got:blue");
+    terminal.type_in("\x1a");
+    terminal.shows("Stopped");
+    terminal.type_in("jobs; fg; echo code:$?\n");
+    until("it runs in the foreground", || terminal.shown.lock().unwrap().matches("sleep 1000").count() >= 4);
+    terminal.type_in("\x03");
+    terminal.shows("code:130");
+    job.cluster.stop();
+}

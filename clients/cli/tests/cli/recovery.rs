@@ -1,0 +1,190 @@
+//! Fencing tokens rise across restores, `--force-new-cluster` and migrations, and a watch cannot
+//! resume from a revision of the lost history.
+
+use tempfile::TempPath;
+use tenure_harness::{Cluster, Launch, Server};
+use tenure_proto::etcdserverpb::HashKvRequest;
+
+use crate::fixture;
+use crate::fixture::{Client, must};
+
+const FORCE: &str = "--force-new-cluster";
+
+fn client(server: &Server) -> Client {
+    Client::to(&format!("127.0.0.1:{}", server.launch.client_port))
+}
+
+fn token(server: &Server) -> i64 {
+    let lock = ["lock", "job", "--endpoints", &server.endpoint(), "--", "sh", "-c", "echo $TENURE_TOKEN"];
+    must(&lock).trim().parse().unwrap()
+}
+
+/// Checks that the server has left `former` behind, and returns a new token.
+async fn token_after(server: &Server, former: i64) -> i64 {
+    let token = token(server);
+    assert!(former < token && token < 1 << 53, "token {token} follows {former}");
+    client(server).assert_watch_is_compacted(former + 1).await;
+    token
+}
+
+fn save(server: &Server) -> TempPath {
+    let backup = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    must(&["snapshot", "save", backup.to_str().unwrap(), "--endpoints", &server.endpoint()]);
+    backup
+}
+
+/// Restores all members of a new cluster without starting them.
+fn restore(backup: &TempPath, size: usize, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::prepared(size, &[]);
+    for Server { launch, .. } in &cluster.members {
+        let command = ["snapshot", "restore", backup.to_str().unwrap(), "--name", &launch.name];
+        let data_dir = ["--data-dir", launch.data_dir.to_str().unwrap()];
+        let members = ["--initial-cluster", launch.initial_cluster.as_ref().unwrap()];
+        let own = ["--initial-advertise-peer-urls", &launch.peer_url()];
+        must(&[&command[..], &data_dir, &members, &own, flags].concat());
+    }
+    cluster
+}
+
+fn restored(backup: &TempPath, flags: &[&str]) -> Server {
+    let mut server = restore(backup, 1, flags).members.remove(0);
+    server.restart();
+    server
+}
+
+fn restart_with(server: &mut Server, flags: &[&str]) {
+    if server.is_running() {
+        server.kill();
+    }
+    server.launch.extra = flags.iter().map(ToString::to_string).collect();
+    server.restart();
+}
+
+fn start_all(members: &mut [Server]) {
+    members.iter_mut().for_each(Server::begin);
+    members.iter_mut().for_each(Server::wait_until_ready);
+}
+
+/// Returns the revision, the compacted revision and the hash of the history between them.
+async fn history(server: &Server) -> (i64, i64, u32) {
+    let mut client = client(server);
+    client.everything().await;
+    let response = client.maintenance.hash_kv(HashKvRequest::default()).await.unwrap().into_inner();
+    (response.header.unwrap().revision, response.compact_revision, response.hash)
+}
+
+#[tokio::test]
+async fn tokens_rise_across_any_sequence_of_recoveries() {
+    let original = Server::start();
+    let older = save(&original);
+    let mut last = token(&original);
+
+    let first = restored(&older, &[]);
+    let newer = save(&first);
+    last = token_after(&first, last).await;
+
+    for backup in [&newer, &newer, &older, &older] {
+        let mut server = restored(backup, &[]);
+        last = token_after(&server, last).await;
+        restart_with(&mut server, &[FORCE]);
+        last = token_after(&server, last).await;
+    }
+}
+
+#[tokio::test]
+async fn tokens_rise_when_a_lagging_member_is_forced() {
+    let mut cluster = Cluster::start(3);
+    let mut survivor = cluster.members.remove((cluster.leader().await + 1) % 3);
+    survivor.kill();
+    let mut last = (0..3).map(|_| token(&cluster.members[0])).max().unwrap();
+    drop(cluster);
+
+    for _ in 0..2 {
+        restart_with(&mut survivor, &[FORCE]);
+        last = token_after(&survivor, last).await;
+
+        // Later starts change nothing, with the flag left in place or without it.
+        let before = history(&survivor).await;
+        for flags in [&[FORCE][..], &[]] {
+            restart_with(&mut survivor, flags);
+            assert_eq!(history(&survivor).await, before);
+        }
+    }
+}
+
+/// The founders' third member never starts, so the backup has the lowest feature level.
+#[tokio::test]
+async fn restored_majority_raises_once_despite_a_crash_and_a_late_member() {
+    let mut original = Cluster::prepared(3, &[]);
+    start_all(&mut original.members[..2]);
+    let backup = save(&original.members[0]);
+    drop(original);
+    let former = token(&restored(&backup, &[]));
+
+    let mut cluster = restore(&backup, 3, &[]);
+    for member in &mut cluster.members[..2] {
+        member.begin();
+        fixture::running::until("the start", || !member.launch.data_dir.join("RESTORED").exists());
+        member.kill();
+    }
+    start_all(&mut cluster.members[..2]);
+    token_after(&cluster.members[0], former).await;
+
+    let before = history(&cluster.members[0]).await;
+    cluster.members[2].restart();
+    for member in &cluster.members {
+        assert_eq!(history(member).await, before);
+    }
+}
+
+#[tokio::test]
+async fn explicit_bump_is_exact() {
+    let original = Server::start();
+    let revision = client(&original).put("key", "value", 0).await;
+    let backup = save(&original);
+
+    let unchanged = restored(&backup, &["--bump-revision=0", "--mark-compacted=false"]);
+    assert_eq!(history(&unchanged).await, history(&original).await);
+    let bumped = restored(&backup, &["--bump-revision=1000000000"]);
+    assert_eq!(history(&bumped).await.0, revision + 1_000_000_000);
+}
+
+#[tokio::test]
+async fn tokens_rise_across_migrations_even_ahead_of_the_clock() {
+    let target = Server::start();
+    let source = restored(&save(&target), &["--bump-revision=8500000000000000"]);
+    let mut last = token(&source);
+
+    for (from, to, mode) in [(&source, &target, "--once"), (&target, &source, "--until-caught-up")] {
+        must(&["migrate", "--from", &from.endpoint(), "--to", &to.endpoint(), mode]);
+        last = token_after(to, last).await;
+    }
+}
+
+#[tokio::test]
+async fn partial_migration_raises_the_revision_and_keeps_the_history() {
+    let target = Server::start();
+    let source = restored(&save(&target), &[]);
+    let former = client(&source).put("app/key", "value", 0).await;
+    client(&target).put("other", "value", 0).await;
+    let (_, compacted, _) = history(&target).await;
+
+    must(&["migrate", "--from", &source.endpoint(), "--to", &target.endpoint(), "--once", "--prefix=app/"]);
+    assert!(client(&target).everything().await.kvs[0].create_revision > former);
+    assert_eq!(history(&target).await.1, compacted);
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier tenured in TENURE_EARLIER"]
+async fn earlier_release_runs_on_a_restore_and_its_upgrade_keeps_the_history() {
+    let earlier = Server::start_program(std::env::var_os("TENURE_EARLIER").unwrap().into());
+    let mut server = restore(&save(&earlier), 1, &[]).members.remove(0);
+    server.launch.program = earlier.launch.program.clone();
+    server.restart();
+    token_after(&server, token(&earlier)).await;
+
+    let before = history(&server).await;
+    server.launch.program = Launch::program_under_test();
+    restart_with(&mut server, &[]);
+    assert_eq!(history(&server).await, before);
+}

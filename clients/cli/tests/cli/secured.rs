@@ -1,0 +1,212 @@
+//! Tests a cluster that was prepared with `tenure secure`: every connection is encrypted, and calls
+//! need a user from the first moment on.
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
+use tenure_client::{Client, Options, TlsFiles};
+use tenure_harness::{Launch, eventually};
+
+use crate::fixture::{BOUND, free_ports, must, refused, tenure};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// A member that is started in its own folder, as the files there say.
+struct Member(Child);
+
+impl Member {
+    fn start(folder: &Path) -> Member {
+        let log = File::options().create(true).append(true).open(folder.join("log")).unwrap();
+        let mut command = Command::new(Launch::program_under_test());
+        command.args(["--config-file", "tenured.yml"]).current_dir(folder);
+        Member(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        // If it has ended, the test has failed already.
+        let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
+        let _ = self.0.wait();
+    }
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+/// Three members that `tenure secure` has prepared, and the client certificates of some users.
+struct Secured {
+    home: TempDir,
+    ports: [u16; 3],
+    _members: Vec<Member>,
+}
+
+impl Secured {
+    fn start() -> Secured {
+        let home = tempfile::tempdir().unwrap();
+        let port = free_ports(3);
+        let ports = [port, port + 10, port + 20];
+        let hosts = NAMES.iter().zip(ports).map(|(name, port)| format!("{name}=127.0.0.1:{port}"));
+        let hosts = hosts.collect::<Vec<_>>().join(",");
+        let out = text(home.path());
+        let secure = ["secure", "--out", out, "--installed-in", ".", "--data-dir", "data"];
+        must(&[&secure[..], &["--hosts", &hosts, "--users", "app"]].concat());
+        let before = fs::read(home.path().join("root.crt")).unwrap();
+        must(&[&secure[..], &["--users", "stranger"]].concat());
+        assert_eq!(fs::read(home.path().join("root.crt")).unwrap(), before, "files that exist are kept");
+        let start = |name: &&str| {
+            let folder = home.path().join(name);
+            let with_log =
+                fs::read_to_string(folder.join("tenured.yml")).unwrap() + "audit-log: audit.json\n";
+            fs::write(folder.join("tenured.yml"), with_log).unwrap();
+            Member::start(&folder)
+        };
+        let members = NAMES.iter().map(start).collect();
+        let cluster = Secured { home, ports, _members: members };
+        let served = || cluster.run("root", &["put", "first", "1"]).status.success().then_some(());
+        eventually("the cluster serves root", BOUND, served);
+        cluster
+    }
+
+    fn file(&self, name: &str) -> String {
+        text(&self.home.path().join(name)).to_owned()
+    }
+
+    /// Runs `tenure` with a user's certificate.
+    fn run(&self, user: &str, words: &[&str]) -> Output {
+        let endpoints = self.ports.map(|port| format!("https://127.0.0.1:{port}")).join(",");
+        self.run_at(&endpoints, user, words)
+    }
+
+    fn run_at(&self, endpoints: &str, user: &str, words: &[&str]) -> Output {
+        let (cert, key) = (self.file(&format!("{user}.crt")), self.file(&format!("{user}.key")));
+        let cacert = self.file("ca.crt");
+        let access = ["--endpoints", endpoints, "--cacert", &cacert, "--cert", &cert, "--key", &key];
+        tenure(&[&access[..], words].concat())
+    }
+
+    /// Runs `tenure` and returns its output. Panics if it fails.
+    fn says(&self, user: &str, words: &[&str]) -> String {
+        let output = self.run(user, words);
+        let complaint = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{user} {words:?}: {complaint}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Runs `tenure` and returns its error output. Panics if it succeeds.
+    fn complains(&self, user: &str, words: &[&str]) -> String {
+        let output = self.run(user, words);
+        assert!(!output.status.success(), "{user} {words:?}");
+        String::from_utf8(output.stderr).unwrap()
+    }
+}
+
+#[test]
+fn a_cluster_is_born_with_tls_and_logins() {
+    let cluster = Secured::start();
+    let mode = |name: &str| fs::metadata(cluster.file(name)).unwrap().permissions().mode() & 0o777;
+    assert_eq!(["ca.key", "root.key", "a/server.key", "a"].map(mode), [0o600, 0o600, 0o600, 0o700]);
+    assert!(cluster.says("root", &["whoami"]).starts_with("root: root"));
+    let complaint = cluster.complains("stranger", &["get", "first"]);
+    assert!(complaint.contains("permission denied; `tenure whoami`"), "{complaint}");
+
+    cluster.says("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
+    cluster.says("root", &["grant", "app", "lock", "jobs/"]);
+    cluster.says("app", &["put", "/app/colour", "blue"]);
+    assert!(cluster.complains("app", &["put", "other", "1"]).contains("permission denied"));
+    cluster.says("app", &["lock", "jobs/nightly", "--", "true"]);
+    assert!(cluster.complains("app", &["lock", "other", "--", "true"]).contains("permission denied"));
+    let me: Value = serde_json::from_str(&cluster.says("app", &["whoami", "-o", "json"])).unwrap();
+    assert_eq!(me["user"], "app");
+
+    // A client certificate does not admit to the members' own port.
+    let peers = format!("https://127.0.0.1:{}", cluster.ports[0] + 1);
+    assert!(!cluster.run_at(&peers, "root", &["endpoint", "status"]).status.success());
+}
+
+#[test]
+fn passwords_work_beside_certificates_and_are_not_logged() {
+    let cluster = Secured::start();
+    cluster.says("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
+    assert!(cluster.complains("app", &["put", "other", "1"]).contains("permission denied"));
+    cluster.says("app", &["put", "/app/colour", "blue"]);
+    let password = cluster.says("root", &["user", "add", "deploy", "--role", "app"]);
+    let login = format!("deploy:{}", password.trim());
+    cluster.says("stranger", &["put", "/app/colour", "red", "--user", &login]);
+    let complaint = cluster.complains("stranger", &["put", "/app/colour", "red", "--user", "deploy:wrong"]);
+    assert!(complaint.contains("invalid"), "{complaint}");
+    cluster.says("root", &["user", "remove", "deploy"]);
+    cluster.complains("stranger", &["get", "/app/colour", "--user", &login]);
+    // As etcdctl has it.
+    cluster.says("root", &["user", "add", "classic:of-the-classic", "--role", "app"]);
+    cluster.says("stranger", &["get", "/app/colour", "--user", "classic:of-the-classic"]);
+
+    let logs =
+        NAMES.map(|name| fs::read_to_string(cluster.file(&format!("{name}/audit.json"))).unwrap()).concat();
+    assert!(!logs.contains(password.trim()), "{logs}");
+    let entries: Vec<Value> = logs.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let has = |user: &str, method: &str, code: &str| {
+        entries.iter().any(|it| it["user"] == user && it["method"] == method && it["code"] == code)
+    };
+    assert!(has("root", "etcdserverpb.Auth/UserAdd", "Ok"), "{logs}");
+    assert!(has("app", "etcdserverpb.KV/Put", "PermissionDenied"), "{logs}");
+    assert!(!has("app", "etcdserverpb.KV/Put", "Ok"), "{logs}");
+}
+
+#[test]
+fn a_host_that_comes_later_joins_the_others() {
+    let home = tempfile::tempdir().unwrap();
+    let secure = |hosts| must(&["secure", "--out", text(home.path()), "--hosts", hosts]);
+    secure("a,b");
+    secure("a,b,c");
+    let settings = |name: &str| fs::read_to_string(home.path().join(name).join("tenured.yml")).unwrap();
+    for name in ["a", "b"] {
+        assert!(settings(name).contains("initial-cluster-state: new"), "{}", settings(name));
+    }
+    assert!(settings("c").contains("initial-cluster-state: existing"), "{}", settings("c"));
+    assert!(settings("c").contains("a=https://a:2380,b=https://b:2380,c=https://c:2380"));
+}
+
+#[test]
+fn unusable_settings_are_explained() {
+    let home = tempfile::tempdir().unwrap();
+    let out = home.path().join("secure");
+    let secure = |words: &[&str]| refused(&[&["secure", "--out", text(&out)], words].concat());
+    assert!(secure(&[]).1.contains("--hosts"));
+    assert!(secure(&["--hosts", "db,db"]).1.contains("twice"));
+    assert_eq!(secure(&["--hosts", "https://db:2379"]).0, 2);
+    must(&["secure", "--out", text(&out), "--users", "app"]);
+    fs::remove_file(out.join("app.key")).unwrap();
+    assert!(secure(&["--users", "app"]).1.contains("only one of"));
+    fs::write(out.join("ca.crt"), "nothing").unwrap();
+    assert!(secure(&["--users", "other"]).1.contains("ca.crt is of no use"));
+}
+
+#[test]
+fn client_uses_a_renewed_certificate_and_never_clear_text() {
+    let secured = Secured::start();
+    let path = |name: &str| secured.home.path().join(name);
+    let files = TlsFiles { ca: Some(path("ca.crt")), identity: Some((path("app.crt"), path("app.key"))) };
+    let address = format!("127.0.0.1:{}", secured.ports[0]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+
+    let clear = format!("http://{address}");
+    assert!(Client::with_tls_files(&clear, Options::default(), files.clone()).is_err());
+    let (_, complaint) = refused(&["get", "k", "--cacert", text(&path("ca.crt")), "--endpoints", &clear]);
+    assert!(complaint.contains("clear text"), "{complaint}");
+
+    let client = Client::with_tls_files(&address, Options::default(), files).unwrap();
+    let write = || runtime.block_on(client.kv().put("k", "v").into_future());
+    assert!(matches!(write(), Err(tenure_client::Error::Refused { .. })));
+
+    fs::copy(path("root.crt"), path("app.crt")).unwrap();
+    fs::copy(path("root.key"), path("app.key")).unwrap();
+    eventually("the new certificate is in use", BOUND, || write().ok());
+}

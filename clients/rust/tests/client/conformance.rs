@@ -1,0 +1,277 @@
+//! Replays the cases of `clients/conformance`, which all client libraries share.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tenure_client::proto::tenure::v1::BreakLockRequest;
+use tenure_client::{CheckTimes, Client, Error, Held, Lock, Locked, Registered, Resolver, Session, Term};
+use tenure_harness::Cluster;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+/// A candidate that leads until it is told to resign.
+struct Standing {
+    elected: Option<oneshot::Receiver<Term>>,
+    resign: oneshot::Sender<()>,
+    done: JoinHandle<Result<(), Error>>,
+}
+
+/// Does the steps of one case.
+struct Player {
+    cluster: Cluster,
+    /// Distinguishes the names of this case from those of others.
+    run: usize,
+    ttl: Duration,
+    clients: HashMap<String, (Client, Session)>,
+    locks: HashMap<String, Locked>,
+    held: HashMap<String, Held>,
+    waiting: HashMap<String, JoinHandle<Result<Locked, Error>>>,
+    tokens: HashMap<String, i64>,
+    standing: HashMap<String, Standing>,
+    instances: HashMap<String, Registered>,
+    resolvers: HashMap<String, Resolver>,
+    /// Result of the instances' health checks.
+    is_passing: Arc<AtomicBool>,
+    /// Time of the latest fault.
+    blamed: Instant,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_case_holds() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../conformance/cases.json");
+    let cases: Vec<Value> = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    let mut player = Player::new(Cluster::start(3), 0, Duration::ZERO);
+    for case in &cases {
+        eprintln!("{}", case["name"]);
+        let ttl = Duration::from_secs(case["ttl"].as_u64().unwrap_or(15));
+        player = Player::new(player.cluster, player.run + 1, ttl);
+        for step in case["steps"].as_array().unwrap() {
+            player.play(step).await;
+        }
+    }
+}
+
+fn text<'a>(step: &'a Value, field: &str) -> &'a str {
+    step[field].as_str().unwrap_or_default()
+}
+
+fn within(step: &Value) -> Duration {
+    Duration::from_secs_f64(step["within"].as_f64().unwrap())
+}
+
+impl Player {
+    fn new(cluster: Cluster, run: usize, ttl: Duration) -> Player {
+        Player {
+            cluster,
+            run,
+            ttl,
+            clients: HashMap::new(),
+            locks: HashMap::new(),
+            held: HashMap::new(),
+            waiting: HashMap::new(),
+            tokens: HashMap::new(),
+            standing: HashMap::new(),
+            instances: HashMap::new(),
+            resolvers: HashMap::new(),
+            is_passing: Arc::default(),
+            blamed: Instant::now(),
+        }
+    }
+
+    async fn play(&mut self, step: &Value) {
+        let name = text(step, "client").to_owned();
+        if !name.is_empty() && !self.clients.contains_key(&name) {
+            let client = Client::connect(&self.cluster.endpoints().join(",")).unwrap();
+            let session = client.session(self.ttl).await.unwrap();
+            self.clients.insert(name.clone(), (client, session));
+        }
+        match text(step, "do") {
+            "acquire" => self.acquire(&name, step).await,
+            "begin to wait" => self.begin_to_wait(name, step).await,
+            "granted" => {
+                let waiting = self.waiting.remove(&name).unwrap();
+                let locked = timeout(within(step), waiting).await.unwrap().unwrap().unwrap();
+                self.take(&name, locked, false);
+            }
+            "write" => {
+                let done = self.held[&name].kv().put(self.named("written"), &name).await;
+                assert_eq!(matches!(done, Err(Error::Stale(_))), text(step, "expect") == "stale", "{done:?}");
+            }
+            "check" => {
+                assert_eq!(self.held[&name].check().is_ok(), text(step, "expect") == "held");
+            }
+            "lost" => {
+                let left = within(step).saturating_sub(self.blamed.elapsed());
+                let why = timeout(left, self.held[&name].lost()).await.unwrap();
+                assert!(why.to_string().contains(text(step, "because")), "{why}");
+            }
+            "release" => self.locks.remove(&name).unwrap().release().await.unwrap(),
+            "fault" => self.fault(step).await,
+            "lead" | "begin to stand" => self.stand(name, step).await,
+            "elected" => {
+                let elected = self.standing.get_mut(&name).unwrap().elected.take().unwrap();
+                timeout(within(step), elected).await.unwrap().unwrap();
+            }
+            "resign" => {
+                let standing = self.standing.remove(&name).unwrap();
+                standing.resign.send(()).unwrap();
+                standing.done.await.unwrap().unwrap();
+            }
+            "leader" => {
+                let election = self.clients[&name].0.election(self.named(text(step, "election")));
+                let told = election.leader().await.unwrap();
+                let value = told.term.filter(|_| !told.vacant).map(|term| term.value).unwrap_or_default();
+                assert_eq!(value, text(step, "expect"));
+            }
+            "register" => {
+                let registry = self.clients[&name].0.registry();
+                let instance = registry.instance(self.named(text(step, "service")), &name);
+                let mut instance = instance.endpoint("", "h", 80);
+                if !text(step, "check").is_empty() {
+                    self.set_check(step);
+                    let times = CheckTimes { every: Duration::from_millis(100), ..CheckTimes::default() };
+                    let is_passing = self.is_passing.clone();
+                    instance = instance.check(times, move || {
+                        let passes = is_passing.load(Ordering::Relaxed);
+                        async move { if passes { Ok(()) } else { Err("no database") } }
+                    });
+                }
+                self.instances.insert(name, instance.register().await.unwrap());
+            }
+            "set check" => self.set_check(step),
+            "deregister" => self.instances.remove(&name).unwrap().deregister().await.unwrap(),
+            "found" => self.found(&name, step).await,
+            other => panic!("{other} is no step"),
+        }
+    }
+
+    fn set_check(&self, step: &Value) {
+        self.is_passing.store(text(step, "check") == "passes", Ordering::Relaxed);
+    }
+
+    fn named(&self, name: &str) -> String {
+        format!("{}/{name}", self.run)
+    }
+
+    fn lock(&self, client: &str, name: &str) -> Lock {
+        let (client, session) = &self.clients[client];
+        client.lock(self.named(name)).session(session)
+    }
+
+    fn take(&mut self, client: &str, locked: Locked, shared: bool) {
+        let before = self.tokens.insert(locked.name().to_owned(), locked.token()).unwrap_or_default();
+        assert!(shared || locked.token() > before, "tokens grow");
+        self.held.insert(client.to_owned(), locked.held());
+        self.locks.insert(client.to_owned(), locked);
+    }
+
+    async fn acquire(&mut self, client: &str, step: &Value) {
+        let mut lock = self.lock(client, text(step, "lock"));
+        let shared = step["shared"].as_bool().unwrap_or_default();
+        if shared {
+            lock = lock.shared();
+        }
+        let locked = match step["wait"].as_f64() {
+            Some(0.0) => lock.try_acquire().await,
+            Some(wait) => lock.acquire_within(Duration::from_secs_f64(wait)).await,
+            None => lock.acquire().await.map(Some),
+        };
+        let locked = locked.unwrap();
+        assert_eq!(locked.is_some(), text(step, "expect") == "held");
+        if let Some(locked) = locked {
+            self.take(client, locked, shared);
+        }
+    }
+
+    async fn begin_to_wait(&mut self, client: String, step: &Value) {
+        let lock = self.lock(&client, text(step, "lock"));
+        let looked_at = lock.clone();
+        self.waiting.insert(client, tokio::spawn(async move { lock.acquire().await }));
+        while looked_at.inspect().await.unwrap().lock.unwrap().waiter_count < self.waiting.len() as i64 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    async fn stand(&mut self, client: String, step: &Value) {
+        let election = self.clients[&client].0.election(self.named(text(step, "election")));
+        let session = &self.clients[&client].1;
+        let candidate = election.candidate(&client).value(text(step, "value")).session(session);
+        let ((tell, elected), (resign, resigned)) = (oneshot::channel(), oneshot::channel());
+        let lead = |term: Term| async move {
+            let _ = tell.send(term);
+            let _ = resigned.await;
+        };
+        let done = tokio::spawn(async move { candidate.run(lead).await });
+        let mut standing = Standing { elected: Some(elected), resign, done };
+        if text(step, "do") == "lead" {
+            standing.elected.take().unwrap().await.unwrap();
+        } else {
+            while election.leader().await.unwrap().candidates.is_empty() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+        self.standing.insert(client, standing);
+    }
+
+    async fn found(&mut self, client: &str, step: &Value) {
+        let count = step["count"].as_u64().unwrap() as usize;
+        if !self.resolvers.contains_key(client) {
+            let (registry, service) = (self.clients[client].0.registry(), self.named(text(step, "service")));
+            self.resolvers.insert(client.to_owned(), registry.resolve(&service).await.unwrap());
+        }
+        let resolver = self.resolvers.get_mut(client).unwrap();
+        let found = async {
+            while resolver.instances().len() != count {
+                resolver.changed().await.unwrap();
+            }
+        };
+        timeout(within(step), found).await.unwrap();
+    }
+
+    async fn fault(&mut self, step: &Value) {
+        let words: Vec<&str> =
+            step["words"].as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect();
+        self.blamed = Instant::now();
+        let [verb, which, ..] = words[..] else { panic!("{words:?}") };
+        if verb == "break" {
+            return self.break_lock(which.trim_start_matches('$'), words[2]).await;
+        }
+        let chosen = match which {
+            "all" => 0..3,
+            "leader" => {
+                let leader = self.cluster.leader().await;
+                leader..leader + 1
+            }
+            number => {
+                let number = number.parse().unwrap();
+                number..number + 1
+            }
+        };
+        for number in chosen {
+            let member = &mut self.cluster.members[number];
+            match verb {
+                "freeze" => member.freeze(),
+                "thaw" => member.go_on(),
+                "kill" => member.kill(),
+                "start" if member.is_running() => {}
+                "start" => member.restart(),
+                other => panic!("{other} is no fault"),
+            }
+        }
+    }
+
+    async fn break_lock(&self, name: &str, reason: &str) {
+        let client = Client::connect(&self.cluster.endpoints().join(",")).unwrap();
+        let name = self.named(name);
+        let found = client.lock(&name).inspect().await.unwrap();
+        let token = found.holders[0].token;
+        let request =
+            BreakLockRequest { name, token, reason: reason.to_owned(), ..BreakLockRequest::default() };
+        assert!(client.operate().break_lock(request).await.unwrap().broken);
+    }
+}

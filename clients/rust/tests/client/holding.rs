@@ -1,0 +1,357 @@
+//! Tests locks, elections and registrations against a live member, through a network that fails. A
+//! holder learns of its loss in time, releases only when its code has ended, and never releases
+//! another holder's grant.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tenure_client::proto::etcdserverpb::alarm_request::AlarmAction;
+use tenure_client::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use tenure_client::proto::tenure::v1::BreakLockRequest;
+use tenure_client::{Client, ElectionNews, Error, Options};
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tonic::transport::Channel;
+
+use crate::fixture;
+use crate::fixture::proxy::{Mode, Proxy};
+use crate::fixture::{BOUND, Cluster, until};
+
+const TTL: Duration = Duration::from_secs(5);
+
+/// Sets its flag when it is dropped.
+struct Flag(Arc<AtomicBool>);
+
+impl Drop for Flag {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+fn quick(endpoint: &str) -> Client {
+    let options = Options {
+        attempt_timeout: Duration::from_millis(500),
+        ping_interval: Duration::from_millis(200),
+        ping_timeout: Duration::from_millis(200),
+        ..Options::default()
+    };
+    Client::with_options(endpoint, options).unwrap()
+}
+
+async fn held_by(client: &Client, name: &str) -> Option<i64> {
+    client.lock(name).inspect().await.unwrap().holders.first().map(|holder| holder.token)
+}
+
+/// L20, E14.
+#[tokio::test]
+async fn a_lock_is_given_back_when_the_code_has_ended_and_not_before() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let ended = Arc::new(AtomicBool::new(false));
+    let lock = client.lock("x");
+    let first = lock.run(|held| {
+        let (client, ended) = (client.clone(), ended.clone());
+        async move {
+            until("another waits", || async {
+                client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count == 1
+            })
+            .await;
+            held.kv().put("written", "under it").await.unwrap();
+            ended.store(true, Ordering::SeqCst);
+            held.token()
+        }
+    });
+    let second = async {
+        until("the first holds it", || async { held_by(&client, "x").await.is_some() }).await;
+        let second = client.lock("x").acquire().await.unwrap();
+        assert!(ended.load(Ordering::SeqCst));
+        second
+    };
+    let (first, second) = tokio::join!(first, second);
+    assert!(first.unwrap() < second.token());
+    second.release().await.unwrap();
+    assert_eq!(held_by(&client, "x").await, None);
+}
+
+/// L18, S8, E9: the holder is told before the server releases the lock, and its code is dropped by
+/// then.
+#[tokio::test]
+async fn a_holder_who_is_cut_off_is_told_in_time_and_then_dropped() {
+    let cluster = Cluster::single();
+    let direct = cluster.client();
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let client = quick(&proxy.endpoint);
+    let (told, dropped) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let lock = client.lock("x").ttl(TTL);
+    let run = lock.run(|held| {
+        let (flag, told, direct) = (Flag(dropped.clone()), told.clone(), direct.clone());
+        proxy.set(Mode::BlackHole);
+        async move {
+            let _flag = flag;
+            let why = held.lost().await;
+            assert!(held.check().is_err() && held.remaining().is_zero(), "{why}");
+            assert_eq!(held_by(&direct, "x").await, Some(held.token()), "nobody else may have it yet");
+            told.store(true, Ordering::SeqCst);
+            // This code ignores the loss.
+            std::future::pending::<()>().await
+        }
+    });
+    let error = tokio::time::timeout(BOUND, run).await.unwrap().unwrap_err();
+    assert!(matches!(error, Error::Lost(_)), "{error}");
+    assert!(told.load(Ordering::SeqCst) && dropped.load(Ordering::SeqCst));
+    let next = tokio::time::timeout(BOUND, direct.lock("x").acquire()).await.unwrap().unwrap();
+    next.release().await.unwrap();
+}
+
+/// L3, L6: the release is sent again when another client already holds the lock.
+#[tokio::test]
+async fn a_release_whose_answer_was_lost_frees_nothing_of_others() {
+    let cluster = Cluster::single();
+    let direct = cluster.client();
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let first = quick(&proxy.endpoint).lock("x").acquire().await.unwrap();
+    proxy.set(Mode::LoseReplies);
+    let releasing = tokio::spawn(first.release());
+    let second = tokio::time::timeout(BOUND, direct.lock("x").acquire()).await.unwrap().unwrap();
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    releasing.await.unwrap().unwrap();
+    assert_eq!(held_by(&direct, "x").await, Some(second.token()));
+    second.kv().put("k", "v").await.unwrap();
+}
+
+/// L5.
+#[tokio::test]
+async fn who_stops_waiting_leaves_the_queue_and_who_is_cut_off_keeps_the_place() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let holder = client.lock("x").acquire().await.unwrap();
+    let waiting = || async { client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count };
+    assert!(client.lock("x").try_acquire().await.unwrap().is_none());
+    assert!(client.lock("x").acquire_within(Duration::from_millis(50)).await.unwrap().is_none());
+    let impatient = tokio::spawn({
+        let client = client.clone();
+        async move { client.lock("x").acquire().await.map(|_| ()) }
+    });
+    until("it waits", || async { waiting().await == 1 }).await;
+    impatient.abort();
+    until("it has left", || async { waiting().await == 0 }).await;
+
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let lock = quick(&proxy.endpoint).lock("x").ttl(Duration::from_secs(60));
+    let patient = tokio::spawn(async move { lock.acquire().await });
+    until("it waits", || async { waiting().await == 1 }).await;
+    let place = client.lock("x").inspect().await.unwrap().waiters[0].clone();
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    let behind = tokio::spawn({
+        let client = client.clone();
+        async move { client.lock("x").acquire().await }
+    });
+    until("another waits behind it", || async { waiting().await == 2 }).await;
+    assert_eq!(client.lock("x").inspect().await.unwrap().waiters[0].owner_id, place.owner_id);
+    holder.release().await.unwrap();
+    let patient = tokio::time::timeout(BOUND, patient).await.unwrap().unwrap().unwrap();
+    assert!(!behind.is_finished());
+    patient.release().await.unwrap();
+    behind.await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// Finished work is not reported as failed. A shared session that stays open does not keep locks
+/// and terms that are no longer used.
+#[tokio::test]
+async fn what_cannot_be_given_back_at_once_is_given_back_later() {
+    let cluster = Cluster::single();
+    let direct = cluster.client();
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let options = Options {
+        request_timeout: Duration::from_millis(500),
+        attempt_timeout: Duration::from_millis(200),
+        ping_interval: Duration::from_millis(200),
+        ping_timeout: Duration::from_millis(200),
+        ..Options::default()
+    };
+    let client = Client::with_options(&proxy.endpoint, options.clone()).unwrap();
+    let session = client.session(Duration::from_secs(300)).await.unwrap();
+
+    let lock = client.lock("x").session(&session);
+    let cut_off = || proxy.set(Mode::BlackHole);
+    assert_eq!(lock.run(|_| async { cut_off() }).await, Ok(()));
+    let candidate = client.election("e").candidate("a").session(&session);
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    until("the lock is free", || async { held_by(&direct, "x").await.is_none() }).await;
+    assert_eq!(candidate.run(|_| async { cut_off() }).await, Ok(()));
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    until("nobody leads", || async { direct.election("e").leader().await.unwrap().vacant }).await;
+
+    // The release is cancelled before a member has answered.
+    let locked = lock.acquire().await.unwrap();
+    proxy.set(Mode::BlackHole);
+    tokio::time::timeout(Duration::from_millis(50), locked.release()).await.unwrap_err();
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    until("the lock is free again", || async { held_by(&direct, "x").await.is_none() }).await;
+    assert!(session.check().is_ok());
+
+    // Closing the lock's own session fails at first.
+    let locked = client.lock("x").ttl(Duration::from_secs(300)).acquire().await.unwrap();
+    proxy.set(Mode::BlackHole);
+    drop(locked);
+    tokio::time::sleep(2 * options.request_timeout).await;
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    until("the lock is free long before its TTL", || async { held_by(&direct, "x").await.is_none() }).await;
+}
+
+#[tokio::test]
+async fn a_process_that_lost_its_id_is_told_when_it_updates_its_registration() {
+    let cluster = Cluster::single();
+    let registry = cluster.client().registry();
+    let first = registry.instance("web", "w1").register().await.unwrap();
+    first.update(|registration| registration.version = "2".into()).await.unwrap();
+    // The incarnation is the time in milliseconds, so this one is later.
+    let second = registry.instance("web", "w1").takeover().register().await.unwrap();
+    let error = first.update(|registration| registration.version = "3".into()).await.unwrap_err();
+    assert!(error.to_string().contains("another process"), "{error}");
+    second.deregister().await.unwrap();
+}
+
+#[tokio::test]
+async fn whose_lock_is_broken_is_told_by_whom_and_why() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let locked = client.lock("x").acquire().await.unwrap();
+    let (name, token) = ("x".to_owned(), locked.token());
+    let (reason, by) = ("the host is dead".to_owned(), "an operator".to_owned());
+    let request = BreakLockRequest { name, token, reason, by, ..BreakLockRequest::default() };
+    assert!(client.operate().break_lock(request).await.unwrap().broken);
+    let why = tokio::time::timeout(BOUND, locked.lost()).await.unwrap().to_string();
+    assert!(why.contains("an operator") && why.contains("the host is dead"), "{why}");
+    let error = locked.kv().put("k", "v").await.unwrap_err();
+    assert!(matches!(error, Error::Stale(_)), "{error}");
+}
+
+/// E3, E4: the observer receives every term once and in order, and every vacancy.
+#[tokio::test]
+async fn an_observer_misses_nothing_while_it_is_cut_off() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let election = cluster.client().election("e");
+    let mut observer = quick(&proxy.endpoint).election("e").observe();
+    let mut next = async || tokio::time::timeout(BOUND, observer.next()).await.unwrap().unwrap();
+    assert!(matches!(next().await, ElectionNews::Vacant(_)));
+    for (round, mode) in [Mode::Pass, Mode::Cut, Mode::BlackHole].into_iter().enumerate() {
+        proxy.set(mode);
+        for id in ["a", "b"] {
+            election.candidate(id).value(id).run(|term| async move { term.token() }).await.unwrap();
+        }
+        proxy.set(if mode == Mode::Pass { Mode::Pass } else { Mode::Cut });
+        proxy.set(Mode::Pass);
+        for number in 1..=2 {
+            let epoch = 2 * round as i64 + number;
+            let ElectionNews::Started(started) = next().await else { panic!("no start of {epoch}") };
+            let ElectionNews::Ended(ended) = next().await else { panic!("no end of {epoch}") };
+            let ElectionNews::Vacant(vacant) = next().await else { panic!("no vacancy after {epoch}") };
+            assert_eq!((started.epoch, ended.epoch, vacant.epoch), (epoch, epoch, epoch));
+        }
+    }
+}
+
+/// R4, R7: the resolver keeps the last known instances, and an instance that the registry has lost
+/// registers again.
+#[tokio::test]
+async fn instances_are_known_through_cuts_and_registered_again_when_forgotten() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let mut resolver = quick(&proxy.endpoint).registry().resolve("web").await.unwrap();
+    assert!(resolver.instances().is_empty() && resolver.pick().is_none());
+    let instance = quick(&proxy.endpoint).registry().instance("web", "w1").endpoint("http", "127.0.0.1", 80);
+    let registered = instance.ttl(TTL).register().await.unwrap();
+    tokio::time::timeout(BOUND, resolver.changed()).await.unwrap().unwrap();
+    assert_eq!(resolver.pick().unwrap().registration().id, "w1");
+    registered.update(|registration| registration.version = "2".into()).await.unwrap();
+    tokio::time::timeout(BOUND, resolver.changed()).await.unwrap().unwrap();
+
+    proxy.set(Mode::BlackHole);
+    let lost = || async {
+        let found = client.operate().lookup(Default::default()).await.unwrap();
+        !found.instances.first().is_some_and(|instance| instance.routable)
+    };
+    until("the registry takes it for lost", lost).await;
+    assert_eq!(resolver.instances().len(), 1, "who cannot ask goes by what was known last");
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    until("it is back", || async { !lost().await }).await;
+    let found = client.operate().lookup(Default::default()).await.unwrap();
+    assert_eq!(found.instances[0].registration.as_ref().unwrap().version, "2");
+    registered.deregister().await.unwrap();
+    until("the resolver knows", || async { resolver.instances().is_empty() }).await;
+}
+
+/// Two shared holders cannot both become exclusive.
+#[tokio::test]
+async fn a_shared_grant_becomes_exclusive_only_alone() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let mut first = client.lock("x").shared().acquire().await.unwrap();
+    let second = client.lock("x").shared().acquire().await.unwrap();
+    assert!(!first.upgrade().await.unwrap(), "there is another holder");
+    second.release().await.unwrap();
+
+    let (before, token) = (first.held(), first.token());
+    assert!(first.upgrade().await.unwrap());
+    assert!(first.token() > token);
+    assert!(matches!(before.kv().put("k", "old").await, Err(Error::Stale(_))));
+    first.kv().put("k", "new").await.unwrap();
+    assert!(client.lock("x").shared().try_acquire().await.unwrap().is_none());
+
+    let token = first.token();
+    first.downgrade().await.unwrap();
+    assert_eq!(first.token(), token);
+    let third = client.lock("x").shared().try_acquire().await.unwrap().expect("it is shared again");
+    first.kv().put("k", "with another").await.unwrap();
+    third.release().await.unwrap();
+    first.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn drained_instance_is_drained_again_after_its_record_was_lost() {
+    let mut cluster = Cluster::single();
+    let client = cluster.client();
+    let registered = client.registry().instance("web", "w1").ttl(TTL).register().await.unwrap();
+    registered.drain(BOUND).await.unwrap();
+
+    cluster.wipe(0);
+    until("it is registered and drained", || async {
+        let found = client.operate().lookup(Default::default()).await.unwrap_or_default();
+        found.instances.first().is_some_and(|instance| instance.drain.is_some())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn candidate_keeps_running_through_a_full_quota() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let alarm = async |action: AlarmAction| {
+        let request = AlarmRequest { action: action.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
+        let channel = Channel::from_shared(format!("http://{}", cluster.endpoint())).unwrap().connect_lazy();
+        MaintenanceClient::new(channel).alarm(request).await.unwrap();
+    };
+    let led = tokio::sync::Notify::new();
+    let candidate = client.election("e").candidate("a");
+
+    alarm(AlarmAction::Activate).await;
+    let free_space = async {
+        // The candidate is refused alongside these calls.
+        for _ in 0..10 {
+            assert!(client.session(TTL).await.is_err());
+        }
+        alarm(AlarmAction::Deactivate).await;
+    };
+    let run = candidate.run_until(led.notified(), |_| async { led.notify_one() });
+    tokio::join!(fixture::bounded(run), free_space).0.unwrap();
+}

@@ -1,0 +1,105 @@
+//! Tests sessions against a live member. A session lasts while a handle to it exists and members
+//! can be reached. The client treats it as lost before the server ends it.
+
+use std::time::Duration;
+
+use tenure_client::{Client, Error, Loss, Session, State};
+
+use crate::fixture::proxy::{Mode, Proxy};
+use crate::fixture::{BOUND, Cluster, until};
+
+/// Short, but long enough for the server's election timeout.
+const TTL: Duration = Duration::from_secs(5);
+
+#[tokio::test]
+async fn it_is_renewed_while_a_handle_lives_and_not_a_moment_longer() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let session = client.session(TTL).await.unwrap();
+    client.kv().put("with it", "").lease(session.id()).await.unwrap();
+    // Four renewals take longer than the TTL, so the session would expire without them.
+    let other_handle = session.clone();
+    drop(session);
+    for _ in 0..4 {
+        renewed(&other_handle, TTL).await;
+    }
+    assert!(!other_handle.remaining().is_zero());
+    assert!(client.kv().get("with it").await.unwrap().first().is_some());
+
+    let id = other_handle.id();
+    drop(other_handle);
+    until("the lease runs out", || async { client.leases().time_to_live(id).await.unwrap().is_none() }).await;
+    assert!(client.kv().get("with it").await.unwrap().first().is_none());
+}
+
+#[tokio::test]
+async fn it_is_lost_here_before_it_is_let_go_there() {
+    let cluster = Cluster::single();
+    let direct = cluster.client();
+    for mode in [Mode::BlackHole, Mode::Cut] {
+        let proxy = Proxy::before(cluster.endpoint()).await;
+        let session = Client::connect(&proxy.endpoint).unwrap().session(TTL).await.unwrap();
+        proxy.set(mode);
+        let loss = tokio::time::timeout(BOUND, session.lost()).await.unwrap();
+        assert_eq!(loss, Loss::NotRenewed);
+        assert!(session.check().is_err() && session.remaining().is_zero());
+        // The server never ends a lease before its TTL has passed, so the lease still exists.
+        let left = direct.leases().time_to_live(session.id()).await.unwrap();
+        assert!(left.is_some(), "the server let go first ({mode:?})");
+        // A lost session stays lost, even if the network recovers.
+        proxy.set(Mode::Pass);
+        assert_eq!(session.state(), State::Lost(Loss::NotRenewed));
+    }
+}
+
+#[tokio::test]
+async fn doubt_passes_when_members_answer_again() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::before(cluster.endpoint()).await;
+    let session = Client::connect(&proxy.endpoint).unwrap().session(TTL * 4).await.unwrap();
+    proxy.set(Mode::Cut);
+    until("it is in doubt", || async { session.state() == State::Doubtful }).await;
+    assert!(session.check().is_ok());
+    proxy.set(Mode::Pass);
+    until("it is held again", || async { session.state() == State::Held }).await;
+}
+
+#[tokio::test]
+async fn what_the_server_ended_is_known_at_the_next_renewal() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let session = client.session(TTL).await.unwrap();
+    client.leases().revoke(session.id()).await.unwrap();
+    assert_eq!(tokio::time::timeout(BOUND, session.lost()).await.unwrap(), Loss::Ended);
+    assert!(matches!(session.check(), Err(Error::Lost(_))));
+}
+
+#[tokio::test]
+async fn closed_it_is_gone_at_once_on_both_sides() {
+    let cluster = Cluster::single();
+    let client = cluster.client();
+    let session = client.session(Duration::from_secs(600)).await.unwrap();
+    let (told, other_handle) = (session.clone(), session.clone());
+    session.close().await.unwrap();
+    assert_eq!(told.lost().await, Loss::Closed);
+    assert_eq!(other_handle.state(), State::Lost(Loss::Closed));
+    assert_eq!(client.leases().time_to_live(told.id()).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn it_outlives_the_member_it_spoke_to() {
+    let mut cluster = Cluster::of(3);
+    let client = cluster.client();
+    let ttl = Duration::from_secs(15);
+    let session = client.session(ttl).await.unwrap();
+    cluster.kill(1);
+    renewed(&session, ttl).await;
+    assert!(session.check().is_ok());
+}
+
+/// Waits for a renewal. Renewals are due after a third of the TTL, so the time left does not fall
+/// far below two thirds.
+async fn renewed(session: &Session, ttl: Duration) {
+    until("a renewal is near", || async { session.remaining_at_server() < ttl.mul_f64(0.8) }).await;
+    until("it is renewed", || async { session.remaining_at_server() > ttl.mul_f64(0.9) }).await;
+}

@@ -1,0 +1,11 @@
+//! Tests of locks on a server in memory: results of each call, failures of other lock services
+//! (docs/internals/known-failures.md names these tests), and random and exhaustive interleavings.
+
+mod acquiring;
+mod exhaustive;
+mod failures;
+mod ground;
+mod late;
+mod looking;
+mod model;
+mod tracked;

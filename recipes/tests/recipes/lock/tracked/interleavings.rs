@@ -1,0 +1,187 @@
+//! Random interleavings of requests, renewals, revocations and acknowledgements. Any call may be
+//! delayed at each access to the store, or stop there. No two holders are ever active together, and
+//! nothing is left in the end.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use proptest::prelude::*;
+use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::acquisition::State;
+use tenure_recipes::tracking::revocation;
+use tenure_recipes::{Primitives, TimeLeft};
+
+use super::*;
+use crate::lock::ground::Ground;
+use crate::support::{Started, Store};
+
+const SESSIONS: [i64; 3] = [1, 2, 3];
+
+/// A store that yields before each operation.
+#[derive(Clone)]
+struct Yielding(Store);
+
+impl Yielding {
+    async fn store(&self) -> &Store {
+        let mut yielded = false;
+        poll_fn(|context| {
+            context.waker().wake_by_ref();
+            if std::mem::replace(&mut yielded, true) { Poll::Ready(&self.0) } else { Poll::Pending }
+        })
+        .await
+    }
+}
+
+impl Primitives for Yielding {
+    type Changes = <Store as Primitives>::Changes;
+
+    async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
+        self.store().await.txn(txn).await
+    }
+
+    async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
+        self.store().await.range(range).await
+    }
+
+    async fn watch(&self, key: Vec<u8>, end: Vec<u8>, from: i64) -> Result<Self::Changes, Failure> {
+        self.store().await.watch(key, end, from).await
+    }
+
+    async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
+        self.store().await.grant(lease, ttl_s).await
+    }
+
+    async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
+        self.store().await.keep_alive(lease).await
+    }
+
+    async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
+        self.store().await.revoke(lease).await
+    }
+
+    async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
+        self.store().await.time_to_live(lease).await
+    }
+}
+
+impl LeaseKeys for Yielding {
+    async fn lease_keys(
+        &self,
+        lease: i64,
+        prefixes: &[Vec<u8>],
+    ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
+        self.store().await.lease_keys(lease, prefixes).await
+    }
+}
+
+/// A client that works for as long as the protocol allows.
+#[derive(Clone, Copy, Debug, Default)]
+struct Holder {
+    finished: i64,
+    token: i64,
+    deadline_ms: u64,
+}
+
+struct World {
+    ground: Ground,
+    kind: Kind,
+    now_ms: u64,
+    holders: Rc<RefCell<BTreeMap<i64, Holder>>>,
+    calls: Vec<Started<()>>,
+}
+
+impl World {
+    fn start<T>(&mut self, call: impl Future<Output = Result<T, Error>> + 'static) {
+        self.calls.push(self.ground.tasks.start(async {
+            if let Err(Error::Failed(failure)) = call.await {
+                panic!("{failure}");
+            }
+        }));
+    }
+
+    fn act(&mut self, step: usize, action: u8, choice: usize) {
+        let store = Yielding(self.ground.store.clone());
+        let session = SESSIONS[choice % SESSIONS.len()];
+        let holder = *self.holders.borrow_mut().entry(session).or_default();
+        let id = holder.finished + 1;
+        self.calls.retain(|call| !call.is_done());
+
+        match action {
+            0..8 => self.start(self.kind.acquire(store, session, id)),
+            8..20 => self.renew(store, session),
+            20..24 if holder.token != 0 => self.start(self.kind.revoke(store, holder.token, false)),
+            24 if holder.token != 0 => self.start(kill(store, 100 + step as i64, session, false)),
+            25..28 => {
+                self.holders.borrow_mut().insert(session, Holder { finished: id, ..Holder::default() });
+                // Not among `calls`, since a client retries this until it succeeds.
+                let ending = self.ground.tasks.start(async move { end(store, session, id).await.unwrap() });
+                (0..choice % 32).for_each(|_| self.ground.tasks.step(&ending));
+            }
+            28..32 => self.start(async move { Ok(reconcile(store).await?) }),
+            32 => self.start(async move { Ok(revocation::start_timers(&store, &root(), session).await?) }),
+            33..38 => {
+                self.now_ms += 1_300;
+                self.ground.store.advance(1_300);
+            }
+            _ if self.calls.is_empty() => {}
+            38 => self.ground.tasks.stop(&self.calls.remove(choice % self.calls.len())),
+            _ => self.ground.tasks.step(&self.calls[choice % self.calls.len()]),
+        }
+    }
+
+    fn renew(&mut self, store: Yielding, session: i64) {
+        let sent_ms = self.now_ms;
+        let holders = self.holders.clone();
+        self.start(async move {
+            let Some(ttl_s) = store.keep_alive(session).await? else { return Ok(()) };
+            let report = acquisitions::report(&store, &root(), session).await?.unwrap_or_default();
+
+            let mut holders = holders.borrow_mut();
+            let holder = holders.entry(session).or_default();
+            for acquisition in report.acquisitions {
+                if acquisition.id > holder.finished && acquisition.state() == State::Granted {
+                    holder.token = acquisition.token;
+                    holder.deadline_ms = holder.deadline_ms.max(sent_ms + 1_000 * ttl_s as u64);
+                }
+            }
+            Ok(())
+        });
+    }
+
+    /// Ends every acquisition while earlier requests are still on their way.
+    fn finish(&mut self) {
+        for (session, holder) in self.holders.borrow().clone() {
+            self.ground.run(|store| end(store, session, holder.finished + 1)).unwrap();
+        }
+        self.ground.tasks.settle();
+        self.ground.run(reconcile).unwrap();
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn holders_never_overlap_and_everything_is_released(
+        kind in prop::sample::select(&KINDS[..]),
+        actions in prop::collection::vec((0..200u8, 0..960usize), 200..1_500),
+    ) {
+        let ground = Ground::with_sessions(&SESSIONS);
+        let mut world = World { ground, kind, now_ms: 0, holders: Rc::default(), calls: Vec::new() };
+        for (step, (action, choice)) in actions.into_iter().enumerate() {
+            world.act(step, action, choice);
+            let holders = world.holders.borrow();
+            let active = holders.values().filter(|holder| holder.deadline_ms > world.now_ms);
+            prop_assert!(active.count() <= 1, "at {} ms: {holders:?}", world.now_ms);
+        }
+
+        world.finish();
+        world.ground.run(|store| async move { store.grant(9, 10).await.unwrap() });
+        prop_assert!(world.ground.run(|store| kind.acquire(store, 9, 1)).unwrap().is_some());
+        prop_assert_eq!(world.ground.store.keys(b"/_tenure/revoked/"), []);
+    }
+}

@@ -1,0 +1,11 @@
+//! Tests sessions, locks, elections and the registry on a server in memory.
+
+#![allow(clippy::unwrap_used)]
+
+mod election;
+mod etcd;
+mod harness;
+mod lock;
+mod registry;
+mod session;
+mod support;

@@ -1,0 +1,8 @@
+//! Tests clusters on a simulated network, clock and disk.
+
+#![allow(clippy::unwrap_used)]
+
+mod distance;
+mod former_leader;
+mod replacement;
+mod seeds;

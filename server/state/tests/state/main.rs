@@ -1,0 +1,11 @@
+//! Tests the state machine, the lessor and the watchers.
+
+#![allow(clippy::unwrap_used)]
+
+mod golden;
+mod internal_history;
+mod lessor;
+mod lessor_leaders;
+mod lessor_model;
+mod properties;
+mod raise;

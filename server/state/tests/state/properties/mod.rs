@@ -1,0 +1,7 @@
+//! Properties that hold for all commands, tested with random ones.
+
+mod duplicates;
+mod history;
+mod hostile;
+mod naive;
+mod twins;

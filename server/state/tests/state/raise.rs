@@ -1,0 +1,107 @@
+//! Raising the revision: the choice of the new one, and its effect on watchers and stored state.
+
+use tenure_proto::etcdserverpb::watch_request::RequestUnion;
+use tenure_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{Command, LevelRaise, RevisionRaise};
+use tenure_state::level::REVISION_RAISE;
+use tenure_state::raise::target;
+use tenure_state::solo::Solo;
+use tenure_state::{Applied, Revision, StreamId};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const NOW: i64 = 1_800_000_000_000_000;
+const BILLION: i64 = 1_000_000_000;
+
+fn apply(solo: &mut Solo, operation: Operation) -> Applied {
+    solo.apply(&Command { operation: Some(operation), ..Command::default() })
+}
+
+fn at_level(level: u32) -> Solo {
+    let mut solo = Solo::default();
+    apply(&mut solo, Operation::LevelRaise(LevelRaise { level, members: Vec::new() }));
+    solo
+}
+
+fn raise(solo: &mut Solo, revision: i64, compact: bool) -> i64 {
+    let raise = RevisionRaise { revision, compact, completes_restore: false };
+    apply(solo, Operation::RevisionRaise(raise)).revision.0
+}
+
+fn put(solo: &mut Solo) {
+    solo.put(&PutRequest { key: "key".into(), ..PutRequest::default() }).unwrap();
+}
+
+fn watch(solo: &mut Solo, start_revision: i64) -> StreamId {
+    let stream = solo.open_stream();
+    let create = WatchCreateRequest { key: "key".into(), start_revision, ..WatchCreateRequest::default() };
+    solo.watch(stream, &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+    stream
+}
+
+/// Returns the revisions of a stream's events, or the compaction that cancelled it.
+fn events(solo: &mut Solo, stream: StreamId) -> Result<Vec<i64>, i64> {
+    let responses = solo.pull(stream);
+    if let Some(canceled) = responses.iter().find(|response| response.canceled) {
+        return Err(canceled.compact_revision);
+    }
+    let events = responses.into_iter().flat_map(|response| response.events);
+    Ok(events.map(|event| event.kv.unwrap().mod_revision).collect())
+}
+
+#[test]
+fn target_follows_the_clock_unless_it_is_wrong() {
+    for (known, unix_ms, expected) in [
+        (7, NOW_MS, (NOW, true)),
+        (NOW - 1_000, NOW_MS, (NOW, true)),
+        (NOW, NOW_MS - 5_000, (NOW + BILLION, false)),
+        (7, 60_000, (7 + BILLION, false)),
+        (7, (1 << 53) / 1_000, (7 + BILLION, false)),
+        (7, u64::MAX, (7 + BILLION, false)),
+    ] {
+        let target = target(Revision(known), unix_ms);
+        assert_eq!((target.revision.0, target.from_clock), expected, "{known} at {unix_ms}");
+    }
+}
+
+#[test]
+fn raise_needs_its_feature_level_and_never_lowers_the_revision() {
+    assert_eq!(raise(&mut at_level(REVISION_RAISE - 1), NOW, true), 1);
+
+    let mut solo = at_level(REVISION_RAISE);
+    assert_eq!(raise(&mut solo, NOW, false), NOW);
+    assert_eq!(raise(&mut solo, 5, false), NOW);
+}
+
+#[test]
+fn restore_is_completed_once_even_across_a_restart() {
+    let complete = |revision| {
+        Operation::RevisionRaise(RevisionRaise { revision, compact: true, completes_restore: true })
+    };
+    let mut solo = at_level(REVISION_RAISE);
+    apply(&mut solo, complete(NOW));
+    put(&mut solo);
+
+    let mut solo = Solo::restore(*solo.settings(), solo.memory().clone(), solo.now());
+    apply(&mut solo, complete(NOW + BILLION));
+    assert_eq!((solo.revision().0, solo.machine().compacted().0), (NOW + 1, NOW));
+}
+
+#[test]
+fn watchers_continue_across_a_raise_or_are_cancelled() {
+    for compact in [false, true] {
+        let mut solo = at_level(REVISION_RAISE);
+        let slow = watch(&mut solo, 0);
+        put(&mut solo);
+        let current = watch(&mut solo, 0);
+        let foreign = watch(&mut solo, 500);
+
+        raise(&mut solo, NOW, compact);
+        put(&mut solo);
+
+        let unless_compacted = |revisions| if compact { Err(NOW) } else { Ok(revisions) };
+        assert_eq!(events(&mut solo, current), Ok(vec![NOW + 1]));
+        assert_eq!(events(&mut solo, slow), unless_compacted(vec![2, NOW + 1]));
+        assert_eq!(events(&mut solo, foreign), unless_compacted(vec![NOW + 1]));
+    }
+}

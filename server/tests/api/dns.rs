@@ -1,0 +1,214 @@
+//! Tests the DNS server with questions as resolvers send them. A library judges its answers.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use simple_dns::rdata::{OPT, RData};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
+use tempfile::TempDir;
+use tenure_harness::{Cluster, Deadline, Launch, Server, free_port};
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+fn question(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
+    let mut packet = Packet::new_query(4711);
+    packet.questions.push(Question::new(
+        Name::new(name).unwrap(),
+        QTYPE::TYPE(kind),
+        CLASS::IN.into(),
+        false,
+    ));
+    *packet.opt_mut() =
+        udp_bytes.map(|udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
+    packet.build_bytes_vec().unwrap()
+}
+
+fn over_udp(port: u16, question: &[u8]) -> Packet<'static> {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.send_to(question, ("127.0.0.1", port)).unwrap();
+    let mut answer = vec![0; 65_536];
+    let length = socket.recv(&mut answer).unwrap();
+    parsed(answer[..length].to_vec())
+}
+
+fn over_tcp(port: u16, question: &[u8]) -> Packet<'static> {
+    let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    let length = u16::try_from(question.len()).unwrap().to_be_bytes();
+    connection.write_all(&[&length, question].concat()).unwrap();
+    let mut length = [0; 2];
+    connection.read_exact(&mut length).unwrap();
+    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
+    connection.read_exact(&mut answer).unwrap();
+    parsed(answer)
+}
+
+fn parsed(answer: Vec<u8>) -> Packet<'static> {
+    Packet::parse(answer.leak()).unwrap()
+}
+
+fn ask(port: u16, name: &str, kind: TYPE) -> Packet<'static> {
+    over_udp(port, &question(name, kind, Some(4_096)))
+}
+
+/// Returns the answers as texts, sorted.
+fn told(packet: &Packet<'_>) -> Vec<String> {
+    let text = |data: &RData<'_>| match data {
+        RData::A(a) => Ipv4Addr::from(a.address).to_string(),
+        RData::SRV(srv) => format!("{} {} {}", srv.weight, srv.port, srv.target),
+        RData::CNAME(cname) => cname.0.to_string(),
+        other => format!("{other:?}"),
+    };
+    let mut texts: Vec<String> = packet.answers.iter().map(|record| text(&record.rdata)).collect();
+    texts.sort();
+    texts
+}
+
+/// A member that answers over DNS, and its port for that.
+fn start() -> (Server, u16) {
+    let (home, port) = (TempDir::new().unwrap(), free_port());
+    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    launch.extra.push(format!("--listen-dns=127.0.0.1:{port}"));
+    (Server::start_as(launch, home), port)
+}
+
+fn post(port: u16, path: &str, body: &Value) -> Value {
+    let (head, answer) = tenure_harness::post(port, path, &body.to_string());
+    assert!(head.contains(" 200 "), "{path}: {head} {answer}");
+    serde_json::from_str(answer.lines().next().unwrap_or_default()).unwrap_or_default()
+}
+
+fn register(port: u16, id: &str, host: &str, more: &Value) {
+    let endpoints = json!([{ "name": "http", "host": host, "port": 8080 }, { "name": "metrics", "host": host, "port": 9100 }]);
+    let mut registration =
+        json!({ "service": "web", "id": id, "incarnation": "1", "endpoints": endpoints, "ttl_s": "600" });
+    registration.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    post(port, "/v1/registry/register", &json!({ "registration": registration }));
+}
+
+#[test]
+fn services_have_consuls_names() {
+    let (server, dns) = start();
+    let client = server.launch.client_port;
+    assert_eq!(ask(dns, "web.service.tenure", TYPE::A).rcode(), RCODE::NameError);
+    register(client, "web-1", "10.0.0.1", &json!({ "zone": "a", "weight": 10 }));
+    register(client, "web-2", "10.0.0.2", &json!({ "labels": { "canary": "true" } }));
+    post(client, "/v1/registry/set-instance", &json!({ "service": "web", "id": "web-2", "weight": 7 }));
+    // The server uses its latest findings again for a second.
+    let deadline = Deadline::after(PATIENCE);
+    while told(&ask(dns, "web.service.tenure", TYPE::A)).len() < 2 {
+        assert!(deadline.pause());
+    }
+    let odd = ask(dns, "WEB.Service.Tenure", TYPE::A);
+    assert_eq!(told(&odd), ["10.0.0.1", "10.0.0.2"]);
+    assert_eq!(
+        odd.questions[0].qname.to_string(),
+        "WEB.Service.Tenure",
+        "the letters come back as they were"
+    );
+    assert!(
+        odd.has_flags(PacketFlag::AUTHORITATIVE_ANSWER) && !odd.has_flags(PacketFlag::RECURSION_AVAILABLE)
+    );
+    assert_eq!(told(&ask(dns, "canary.web.service.tenure", TYPE::A)), ["10.0.0.2"]);
+    assert_eq!(told(&ask(dns, "a.web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+    let services = ask(dns, "_web._metrics.service.tenure", TYPE::SRV);
+    assert_eq!(told(&services), ["10 9100 0a000001.addr.tenure", "7 9100 0a000002.addr.tenure"]);
+    assert_eq!(services.additional_records.len(), 2, "with the targets' addresses");
+    assert_eq!(told(&ask(dns, "0a000002.addr.tenure", TYPE::A)), ["10.0.0.2"]);
+
+    let nothing = ask(dns, "web.service.tenure", TYPE::AAAA);
+    assert_eq!((nothing.rcode(), nothing.answers.len()), (RCODE::NoError, 0));
+    assert!(matches!(nothing.name_servers[0].rdata, RData::SOA(_)));
+    assert_eq!(ask(dns, "example.com", TYPE::A).rcode(), RCODE::Refused);
+    assert_eq!(ask(dns, "nothing.service.tenure", TYPE::A).rcode(), RCODE::NameError);
+}
+
+#[test]
+fn a_leader_is_found_at_the_address_that_it_publishes() {
+    let (server, dns) = start();
+    let client = server.launch.client_port;
+    let session = post(client, "/v1/sessions/open", &json!({ "ttl": "600" }))["session"]["id"].clone();
+    let stand = json!({ "name": "db/main", "session_id": session, "candidate_id": "n1", "value": "postgres://10.0.0.5:5432/" });
+    let token = post(client, "/v1/elections/stand", &stand)["term"]["token"].clone();
+    let found = ask(dns, "main.db.leader.tenure", TYPE::SRV);
+    assert_eq!((told(&found), found.answers[0].ttl), (vec!["1 5432 0a000005.addr.tenure".to_owned()], 1));
+    post(
+        client,
+        "/v1/elections/proclaim",
+        &json!({ "name": "db/main", "token": token, "seq": "1", "value": "db-6.example.com:5432" }),
+    );
+    assert_eq!(told(&ask(dns, "main.db.leader.tenure", TYPE::A)), ["db-6.example.com"]);
+    post(client, "/v1/elections/resign", &json!({ "name": "db/main", "token": token }));
+    let vacant = ask(dns, "main.db.leader.tenure", TYPE::A);
+    assert_eq!((vacant.rcode(), vacant.answers.len()), (RCODE::NoError, 0));
+}
+
+#[test]
+fn long_lists_are_whole_over_tcp_and_say_so_over_udp() {
+    let (server, dns) = start();
+    for number in 0..300 {
+        register(
+            server.launch.client_port,
+            &format!("web-{number}"),
+            &format!("10.0.{}.{}", number / 100, number % 100),
+            &json!({}),
+        );
+    }
+    std::thread::scope(|scope| {
+        for (udp_bytes, room) in [(None, 512), (Some(1_232), 1_232), (Some(65_000), 1_232)] {
+            scope.spawn(move || {
+                let question = question("web.service.tenure", TYPE::A, udp_bytes);
+                let deadline = Deadline::after(PATIENCE);
+                while over_tcp(dns, &question).answers.len() < 300 {
+                    assert!(deadline.pause());
+                }
+                let some = over_udp(dns, &question);
+                assert!(some.has_flags(PacketFlag::TRUNCATION) && !some.answers.is_empty());
+                assert!(some.build_bytes_vec_compressed().unwrap().len() <= room);
+            });
+        }
+    });
+}
+
+#[test]
+fn a_member_without_a_quorum_answers_and_tells_its_age() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    let dns = free_port();
+    cluster.members[0].launch.extra.push(format!("--listen-dns=127.0.0.1:{dns}"));
+    for member in &mut cluster.members {
+        member.begin();
+    }
+    for member in &mut cluster.members {
+        member.wait_until_ready();
+    }
+    register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    let age = |packet: &Packet<'_>| match &packet.answers[0].rdata {
+        RData::TXT(txt) => txt.attributes()["age_s"].clone().unwrap().parse::<u64>().unwrap(),
+        other => panic!("{other:?}"),
+    };
+    let deadline = Deadline::after(PATIENCE);
+    while age(&ask(dns, "tenure", TYPE::TXT)) == 0 {
+        assert!(deadline.pause());
+    }
+    assert_eq!(told(&ask(dns, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+}
+
+#[test]
+fn nonsense_does_no_harm() {
+    let (_server, dns) = start();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    for length in 0..64 {
+        socket.send_to(&vec![0xc0; length], ("127.0.0.1", dns)).unwrap();
+        socket
+            .send_to(&question("web.service.tenure", TYPE::A, None)[..length.min(30)], ("127.0.0.1", dns))
+            .unwrap();
+    }
+    // A connection that asks nothing holds nobody up.
+    let _idle = TcpStream::connect(("127.0.0.1", dns)).unwrap();
+    assert_eq!(over_tcp(dns, &question("tenure", TYPE::SOA, None)).answers.len(), 1);
+}

@@ -1,0 +1,266 @@
+//! Tests health checks of remote instances on real members, with targets that answer as they are
+//! told.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tenure_grpc::tenure_v1::registry_client::RegistryClient;
+use tenure_harness::{Cluster, Deadline};
+use tenure_proto::tenure::v1::health_check::Question;
+use tenure_proto::tenure::v1::watch_instances_response::Event;
+use tenure_proto::tenure::v1::*;
+use tonic::Code;
+use tonic::transport::Channel;
+
+const BOUND: Duration = Duration::from_secs(60);
+const SERVICE: &str = "db";
+const CHECK: &str = "--check-networks=127.0.0.0/8";
+
+/// Behaviour of a target towards each new connection.
+#[derive(Clone, Copy, PartialEq)]
+enum Manner {
+    Answer(&'static str),
+    /// Accept, and never answer.
+    Hang,
+    /// Send one byte a second.
+    Trickle,
+    /// Answer every other time.
+    Flap,
+}
+
+const FINE: Manner = Manner::Answer("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
+const BROKEN: Manner = Manner::Answer("HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n");
+const BUSY: Manner = Manner::Answer("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n");
+
+/// An HTTP server for checks.
+struct Target {
+    address: SocketAddr,
+    manner: Arc<Mutex<Manner>>,
+    requests: Arc<AtomicUsize>,
+}
+
+impl Target {
+    fn start(manner: Manner) -> Target {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let (manner, requests) = (Arc::new(Mutex::new(manner)), Arc::new(AtomicUsize::new(0)));
+        let (given, counted) = (manner.clone(), requests.clone());
+        std::thread::spawn(move || {
+            for connection in listener.incoming() {
+                let (manner, number) = (*given.lock(), counted.fetch_add(1, Ordering::Relaxed));
+                std::thread::spawn(move || serve(connection.unwrap(), manner, number));
+            }
+        });
+        Target { address, manner, requests }
+    }
+
+    fn set(&self, manner: Manner) {
+        *self.manner.lock() = manner;
+    }
+}
+
+fn serve(mut connection: TcpStream, manner: Manner, number: usize) {
+    let mut lines = BufReader::new(connection.try_clone().unwrap()).lines();
+    while lines.next().is_some_and(|line| line.is_ok_and(|line| !line.is_empty())) {}
+    let Manner::Answer(fine) = FINE else { return };
+    // The member may have closed the connection.
+    let _ = match manner {
+        Manner::Answer(answer) => connection.write_all(answer.as_bytes()),
+        Manner::Flap if number.is_multiple_of(2) => connection.write_all(fine.as_bytes()),
+        Manner::Flap => Ok(()),
+        Manner::Hang => lines.next().map_or(Ok(()), |line| line.map(|_| ())),
+        Manner::Trickle => fine.bytes().try_for_each(|byte| {
+            std::thread::sleep(Duration::from_secs(1));
+            connection.write_all(&[byte])
+        }),
+    };
+}
+
+async fn client(cluster: &Cluster, member: usize) -> RegistryClient<Channel> {
+    RegistryClient::connect(cluster.members[member].endpoint()).await.unwrap()
+}
+
+async fn set_check(client: &mut RegistryClient<Channel>, down: u32) {
+    let question = Some(Question::Http("/healthz".into()));
+    let check = Some(HealthCheck { question, every_s: 1, timeout_ms: 500, ..HealthCheck::default() });
+    let policy = Some(ServicePolicy { check, down, ..ServicePolicy::default() });
+    let request = SetServicePolicyRequest { service: SERVICE.into(), policy, if_revision: 0 };
+    client.set_service_policy(request).await.unwrap();
+}
+
+fn remote(id: &str, address: SocketAddr) -> RegisterRequest {
+    let endpoint =
+        Endpoint { host: address.ip().to_string(), port: address.port().into(), ..Endpoint::default() };
+    let registration = Registration {
+        service: SERVICE.into(),
+        id: id.into(),
+        incarnation: 1,
+        endpoints: vec![endpoint],
+        remote: true,
+        ..Registration::default()
+    };
+    RegisterRequest { registration: Some(registration), ..RegisterRequest::default() }
+}
+
+async fn healths(client: &mut RegistryClient<Channel>) -> BTreeMap<String, (Health, String)> {
+    let request = LookupRequest { serializable: true, ..LookupRequest::default() };
+    let found = client.lookup(request).await.unwrap().into_inner().instances;
+    let seen = |one: Instance| (one.registration.clone().unwrap().id, (one.health(), one.note));
+    found.into_iter().map(seen).collect()
+}
+
+/// Waits until the instances have these healths, and returns their notes.
+async fn wait_for(
+    client: &mut RegistryClient<Channel>,
+    expected: &[(&str, Health)],
+) -> BTreeMap<String, String> {
+    let deadline = Deadline::after(BOUND);
+    loop {
+        let seen = healths(client).await;
+        if expected.iter().all(|(id, health)| seen.get(*id).is_some_and(|(seen, _)| seen == health)) {
+            return seen.into_iter().map(|(id, (_, note))| (id, note)).collect();
+        }
+        assert!(deadline.pause(), "{expected:?}: {seen:?}");
+    }
+}
+
+/// Waits until each target was asked this many times more.
+fn wait_until_asked<'a>(targets: impl Iterator<Item = &'a Target> + Clone, times: usize) {
+    let asked = || targets.clone().map(|target| target.requests.load(Ordering::Relaxed));
+    let before: Vec<usize> = asked().collect();
+    let deadline = Deadline::after(BOUND);
+    while asked().zip(&before).any(|(now, before)| now < before + times) {
+        assert!(deadline.pause(), "a target is not checked any more");
+    }
+}
+
+async fn are_shown_by_every_member(cluster: &Cluster) {
+    for member in 0..3 {
+        let mut client = client(cluster, member).await;
+        let request =
+            InspectChecksRequest { service: SERVICE.into(), ids: vec!["busy".into(), "fine".into()] };
+        let [busy, fine] =
+            client.inspect_checks(request).await.unwrap().into_inner().checks.try_into().unwrap();
+        assert_eq!(
+            (busy.health(), busy.reason.as_str()),
+            (Health::Warning, "GET /healthz: 429 Too Many Requests")
+        );
+        assert_eq!((fine.health(), fine.reason.as_str()), (Health::Passing, ""));
+        assert!(fine.latency_us > 0 && fine.unix_ms > 0 && fine.member_id != 0, "{fine:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_members_find_out_how_remote_instances_are() {
+    let mut cluster = Cluster::start_with(3, &[CHECK]);
+    let leader = cluster.leader().await;
+    let mut client = client(&cluster, (leader + 1) % 3).await;
+    let elsewhere = Target::start(FINE);
+    let redirect = format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\n\r\n", elsewhere.address).leak();
+    let manners = [
+        ("fine", FINE),
+        ("broken", BROKEN),
+        ("busy", BUSY),
+        ("hanging", Manner::Hang),
+        ("redirecting", Manner::Answer(redirect)),
+        ("trickling", Manner::Trickle),
+        ("flapping", Manner::Flap),
+    ];
+    let refused = client.register(remote("early", elsewhere.address)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    assert!(refused.message().contains("tenure policy service db --check"), "{refused}");
+
+    set_check(&mut client, 2).await;
+    let targets = manners.map(|(id, manner)| (id, Target::start(manner)));
+    for (id, target) in &targets {
+        let reply = client.register(remote(id, target.address)).await.unwrap().into_inner();
+        assert_eq!(reply.instance.unwrap().health(), Health::Starting);
+    }
+    let (passing, warning, critical) = (Health::Passing, Health::Warning, Health::Critical);
+    let expected = [
+        ("fine", passing),
+        ("broken", critical),
+        ("busy", warning),
+        ("hanging", critical),
+        ("redirecting", critical),
+        ("trickling", critical),
+        // After each failure, the second member's check passes.
+        ("flapping", passing),
+    ];
+    let notes = wait_for(&mut client, &expected).await;
+    assert_eq!(notes["broken"], "GET /healthz: 500 Internal Server Error");
+    assert_eq!(notes["hanging"], "no answer in 500 ms");
+    assert_eq!(elsewhere.requests.load(Ordering::Relaxed), 0, "redirects are not followed");
+
+    are_shown_by_every_member(&cluster).await;
+
+    // While no health changes, no watcher hears of anything, also when the leader is replaced.
+    let watched = client.watch(WatchInstancesRequest::default()).await;
+    let mut watched = watched.unwrap().into_inner();
+    while !matches!(watched.message().await.unwrap().unwrap().event, Some(Event::SnapshotEnd(_))) {}
+    cluster.members[leader].kill();
+    cluster.leader_other_than(Some(leader)).await;
+    wait_until_asked(targets.iter().map(|(_, target)| target), 5);
+    targets[0].1.set(BROKEN);
+    let change = loop {
+        match watched.message().await.unwrap().unwrap().event {
+            Some(Event::Delta(delta)) => break delta,
+            Some(Event::Bookmark(_)) => {}
+            other => panic!("{other:?}"),
+        }
+    };
+    let changed: Vec<(&str, Health)> = change
+        .upserts
+        .iter()
+        .map(|one| (one.registration.as_ref().unwrap().id.as_str(), one.health()))
+        .collect();
+    assert_eq!(changed, [("fine", critical)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_sees_no_target_does_not_count() {
+    // The first member may connect to nothing here, as if it were cut off.
+    let mut cluster = Cluster::prepared(3, &[CHECK]);
+    cluster.members[0].launch.extra = vec!["--check-networks=192.0.2.0/24".into()];
+    cluster.members.iter_mut().for_each(tenure_harness::Server::begin);
+    cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
+    let mut client = client(&cluster, 1).await;
+    set_check(&mut client, 1).await;
+    let targets: Vec<Target> = (0..12).map(|_| Target::start(FINE)).collect();
+    let ids: Vec<String> = (0..12).map(|number| number.to_string()).collect();
+    for (id, target) in ids.iter().zip(&targets) {
+        client.register(remote(id, target.address)).await.unwrap();
+    }
+    let all: Vec<(&str, Health)> = ids.iter().map(|id| (id.as_str(), Health::Passing)).collect();
+    wait_for(&mut client, &all).await;
+    let before: Vec<usize> = targets.iter().map(|target| target.requests.load(Ordering::Relaxed)).collect();
+    let deadline = Deadline::after(BOUND);
+    while targets
+        .iter()
+        .zip(&before)
+        .any(|(target, before)| target.requests.load(Ordering::Relaxed) < before + 4)
+    {
+        let seen = healths(&mut client).await;
+        assert!(seen.values().all(|(health, _)| *health == Health::Passing), "{seen:?}");
+        assert!(deadline.pause());
+    }
+    targets[3].set(BROKEN);
+    wait_for(&mut client, &[("2", Health::Passing), ("3", Health::Critical)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn this_machine_is_checked_only_if_the_operator_says_so() {
+    let cluster = Cluster::start(1);
+    let mut client = client(&cluster, 0).await;
+    set_check(&mut client, 1).await;
+    let target = Target::start(FINE);
+    client.register(remote("local", target.address)).await.unwrap();
+    let notes = wait_for(&mut client, &[("local", Health::Critical)]).await;
+    assert_eq!(notes["local"], "members do not connect to 127.0.0.1; see --check-networks");
+    assert_eq!(target.requests.load(Ordering::Relaxed), 0);
+}

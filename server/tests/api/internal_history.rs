@@ -1,0 +1,167 @@
+//! Tests that the history of locks and sessions never fills the store. If clients have filled it,
+//! sessions can still be renewed and closed, and locks released.
+
+use std::time::Duration;
+
+use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_grpc::tenure_v1::locks_client::LocksClient;
+use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
+use tenure_harness::{Cluster, Launch, Server};
+use tenure_proto::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
+use tenure_proto::tenure::v1::acquire_lock_response::Outcome;
+use tenure_proto::tenure::v1::{
+    AcquireLockRequest, AcquireLockResponse, BeatRequest, CloseSessionRequest, LockSpec, OpenSessionRequest,
+    ReleaseLockRequest,
+};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+const QUOTA: i64 = 1_000_000;
+/// Members compare their history every second, so that a difference raises an alarm.
+const FLAGS: [&str; 2] = ["--quota-backend-bytes=1000000", "--corrupt-check-time=1s"];
+
+#[derive(Clone)]
+struct Client {
+    channel: Channel,
+    session: i64,
+}
+
+impl Client {
+    async fn connect(endpoint: String) -> Client {
+        let channel = Channel::from_shared(endpoint).unwrap().connect().await.unwrap();
+        let open = OpenSessionRequest { ttl: 600, ..Default::default() };
+        let opened = SessionsClient::new(channel.clone()).open(open).await.unwrap().into_inner();
+        Client { channel, session: opened.session.unwrap().id }
+    }
+
+    async fn acquire(&self, name: &str, wait_ms: Option<i64>) -> Result<AcquireLockResponse, Status> {
+        let request = AcquireLockRequest {
+            locks: vec![LockSpec { name: name.to_owned(), ..Default::default() }],
+            session_id: self.session,
+            owner_id: "test".to_owned(),
+            wait_ms,
+            ..Default::default()
+        };
+        Ok(LocksClient::new(self.channel.clone()).acquire(request).await?.into_inner())
+    }
+
+    async fn release(&self, name: &str, token: i64) -> Result<(), Status> {
+        let request = ReleaseLockRequest { name: name.to_owned(), token, ..Default::default() };
+        LocksClient::new(self.channel.clone()).release(request).await.map(drop)
+    }
+
+    async fn put(&self, key: String, bytes: usize) -> Result<i64, Status> {
+        let put = PutRequest { key: key.into(), value: vec![b'v'; bytes].into(), ..Default::default() };
+        let put = KvClient::new(self.channel.clone()).put(put).await?;
+        Ok(put.into_inner().header.unwrap().revision)
+    }
+
+    async fn read(&self, key: &'static str, revision: i64) -> Result<usize, Status> {
+        let range = RangeRequest { key: key.into(), revision, ..Default::default() };
+        Ok(KvClient::new(self.channel.clone()).range(range).await?.into_inner().kvs.len())
+    }
+
+    async fn size(&self) -> i64 {
+        let status = MaintenanceClient::new(self.channel.clone()).status(StatusRequest {}).await;
+        let status = status.unwrap().into_inner();
+        assert!(status.errors.is_empty(), "{:?}", status.errors);
+        status.db_size
+    }
+}
+
+/// Waits until every member's store is smaller than half the quota.
+async fn assert_small(cluster: &Cluster) {
+    for member in &cluster.members {
+        let client = &Client::connect(member.endpoint()).await;
+        let small = async {
+            while client.size().await > QUOTA / 2 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let small = tokio::time::timeout(Duration::from_secs(60), small).await;
+        assert!(small.is_ok(), "{} bytes are left behind", client.size().await);
+    }
+}
+
+/// Acquires and releases `rounds` locks.
+async fn churn(client: &Client, rounds: usize) {
+    let work = (0..8).map(|worker| async move {
+        for _ in 0..rounds / 8 {
+            let name = format!("job-{worker}");
+            let granted = client.acquire(&name, None).await.unwrap();
+            client.release(&name, granted.grants[0].token).await.unwrap();
+        }
+    });
+    futures::future::join_all(work).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_alone_never_fill_the_store() {
+    let cluster = Cluster::start_with(3, &FLAGS);
+    let client = Client::connect(cluster.members[0].endpoint()).await;
+    let written = client.put("a/clients/key".into(), 10).await.unwrap();
+    client.put("a/clients/key".into(), 10).await.unwrap();
+
+    // Each round leaves 0.8 KiB of history, in total at least twice the quota.
+    churn(&client, if tenure_harness::long() { 40_000 } else { 2_500 }).await;
+    assert_small(&cluster).await;
+    assert_eq!(client.read("a/clients/key", written).await.unwrap(), 1, "clients' history is kept");
+    let own = client.read("/_tenure/lock/job-1", written).await.unwrap_err();
+    assert_eq!(own.message(), "etcdserver: mvcc: required revision has been compacted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+async fn locks_go_on_while_members_of_an_earlier_release_are_upgraded() {
+    let earlier = std::env::var_os("TENURE_EARLIER")
+        .expect("TENURE_EARLIER must name the tenured of an earlier release");
+    let mut cluster = Cluster::prepared(3, &FLAGS);
+    let present = cluster.members[0].launch.program.clone();
+    for member in &mut cluster.members {
+        member.launch.program = earlier.clone().into();
+        member.begin();
+    }
+    cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    for member in 0..3 {
+        churn(&Client::connect(cluster.members[member].endpoint()).await, 200).await;
+        cluster.members[member].stop();
+        cluster.members[member].launch.program = present.clone();
+        cluster.members[member].restart();
+    }
+    churn(&Client::connect(cluster.members[0].endpoint()).await, 2_500).await;
+    assert_small(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_full_store_keeps_nobody_from_ending_what_they_have() {
+    let home = tempfile::tempdir().unwrap();
+    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    launch.extra = FLAGS.map(str::to_owned).to_vec();
+    let server = Server::start_as(launch, home);
+    let (holder, next) = (Client::connect(server.endpoint()).await, Client::connect(server.endpoint()).await);
+    let token = holder.acquire("job", None).await.unwrap().grants[0].token;
+    let waiting = tokio::spawn({
+        let next = next.clone();
+        async move { next.acquire("job", None).await }
+    });
+
+    let full = loop {
+        if let Err(full) = holder.put("same key".into(), 50_000).await {
+            break full;
+        }
+    };
+    assert_eq!(full.code(), Code::ResourceExhausted);
+    let refused = next.acquire("another", Some(0)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::ResourceExhausted, "nothing new is begun: {refused:?}");
+
+    let beat = BeatRequest { sessions: vec![holder.session], report: false };
+    let mut sessions = SessionsClient::new(holder.channel.clone());
+    let mut answers = sessions.keep_alive(tokio_stream::once(beat)).await.unwrap().into_inner();
+    assert_eq!(answers.message().await.unwrap().unwrap().beats[0].ttl, 600, "it is renewed");
+    holder.release("job", token).await.unwrap();
+    let granted = tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap().unwrap().unwrap();
+    assert_eq!(granted.outcome(), Outcome::Granted, "the next in line holds it");
+    let close = CloseSessionRequest { session: next.session };
+    assert!(sessions.close(close).await.unwrap().into_inner().closed);
+}

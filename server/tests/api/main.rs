@@ -1,0 +1,18 @@
+//! Tests the server's services, limits and access control as clients see them.
+
+#![allow(clippy::unwrap_used)]
+
+mod discovery;
+mod dns;
+mod elections;
+mod health_checks;
+mod internal_history;
+mod introspection;
+mod limits;
+mod locks;
+mod metrics;
+mod primitives;
+mod registry;
+mod sessions;
+mod tls;
+mod users;

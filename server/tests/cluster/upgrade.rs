@@ -1,0 +1,113 @@
+//! Upgrades a cluster of an earlier release member by member while clients write through all
+//! members. Old and new servers must hold the same history, and the feature level is raised once
+//! the last member is new. `TENURE_EARLIER` names the earlier `tenured`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_harness::{Cluster, Deadline};
+use tenure_proto::etcdserverpb::{HashKvRequest, PutRequest};
+use tenure_state::level::LATEST;
+use tonic::transport::{Channel, Endpoint};
+
+const BOUND: Duration = Duration::from_secs(60);
+/// Number of puts through each member in each phase.
+const PUTS: usize = 100;
+/// Logged by the leader when it raises the level.
+const RAISED: &str = "feature level of the cluster; members of earlier versions can no longer join it";
+
+fn channel(cluster: &Cluster, member: usize) -> Channel {
+    Endpoint::from_shared(cluster.members[member].endpoint()).unwrap().connect_lazy()
+}
+
+/// Puts different keys through all members at the same time. All puts must succeed.
+async fn write_through_all(cluster: &Cluster, phase: &str) {
+    let writers = (0..cluster.members.len()).map(|member| {
+        let mut client = KvClient::new(channel(cluster, member));
+        async move {
+            for number in 0..PUTS {
+                let key = format!("{phase}/{member}/{number}").into();
+                client.put(PutRequest { key, value: "value".into(), ..Default::default() }).await.unwrap();
+            }
+        }
+    });
+    futures::future::join_all(writers).await;
+}
+
+/// Waits until all members have caught up, and compares their hashes.
+async fn assert_equal_hashes(cluster: &Cluster) {
+    let mut hashes = Vec::new();
+    for member in 0..cluster.members.len() {
+        cluster.caught_up(member).await;
+        let mut client = MaintenanceClient::new(channel(cluster, member));
+        let answer = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+        hashes.push((answer.header.unwrap().revision, answer.hash, answer.compact_revision));
+    }
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "members differ: {hashes:?}");
+}
+
+/// Returns whether the cluster has the level of this version.
+fn raised(cluster: &Cluster) -> bool {
+    let line = format!(r#""{RAISED}","level":{LATEST}"#);
+    cluster.members.iter().any(|member| member.log().contains(&line))
+}
+
+fn wait_until_raised(cluster: &Cluster) {
+    let deadline = Deadline::after(BOUND);
+    while !raised(cluster) {
+        assert!(deadline.pause(), "the feature level was not raised within {BOUND:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+async fn members_of_an_earlier_release_hold_the_same_state_until_all_are_upgraded() {
+    let earlier = std::env::var_os("TENURE_EARLIER").map(PathBuf::from);
+    let earlier = earlier.expect("TENURE_EARLIER must name the tenured of an earlier release");
+    let mut cluster = Cluster::prepared(3, &[]);
+    let present = cluster.members[0].launch.program.clone();
+    for member in &mut cluster.members {
+        member.launch.program = earlier.clone();
+        member.begin();
+    }
+    cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
+    write_through_all(&cluster, "before").await;
+
+    for member in 0..3 {
+        assert!(!raised(&cluster), "raised while a member was of the earlier release");
+        cluster.members[member].stop();
+        cluster.members[member].launch.program = present.clone();
+        cluster.members[member].restart();
+        write_through_all(&cluster, &format!("upgraded {member}")).await;
+        assert_equal_hashes(&cluster).await;
+    }
+    tokio::task::block_in_place(|| wait_until_raised(&cluster));
+    write_through_all(&cluster, "raised").await;
+    assert_equal_hashes(&cluster).await;
+
+    // The level must survive restarts, both in the log and in the store.
+    for member in 0..3 {
+        cluster.members[member].stop();
+        cluster.members[member].restart();
+    }
+    write_through_all(&cluster, "restarted").await;
+    assert_equal_hashes(&cluster).await;
+
+    // An earlier server can no longer join, and says what to do.
+    cluster.members[0].stop();
+    cluster.members[0].launch.program = earlier;
+    cluster.members[0].begin();
+    assert_ne!(cluster.members[0].wait_until_ended(), Some(0));
+    let log = cluster.members[0].latest_log();
+    assert!(log.contains("upgrade this member") || log.contains("this version does not know"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_raises_its_feature_level_by_itself() {
+    let cluster = Cluster::start(3);
+    tokio::task::block_in_place(|| wait_until_raised(&cluster));
+    write_through_all(&cluster, "raised").await;
+    assert_equal_hashes(&cluster).await;
+}

@@ -1,0 +1,105 @@
+//! Runs the golden scripts of the state machine against servers. A real etcd 3.5.1 must give the
+//! recorded output, including revisions, except for the differences that `scripts/differences.md`
+//! lists with a reason. The scripts were written from documentation and memory, and this test
+//! verifies them.
+//!
+//! Tenure's own server must give exactly the recorded output, which shows that the network layer
+//! changes nothing. Scripts that control the clock or the store directly are left out.
+//!
+//! Random commands cover what no script contains. They are run against a server and the state
+//! machine in memory.
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
+
+mod differences;
+mod random;
+mod remote;
+
+use differences::Differences;
+use remote::Remote;
+use tenure_harness::script::{Script, scripts};
+use tenure_harness::{Launch, NEW, Server};
+
+/// Commands that control time or the store directly. Scripts that use them are not run against
+/// servers.
+const IN_MEMORY_ONLY: [&str; 6] = ["advance", "restart", "change_leader", "tick", "sweep", "remaining"];
+/// Number of scripts that run at once. Each has its own server, because revisions only increase.
+/// They spend most of their time waiting.
+const AT_ONCE: usize = 6;
+/// Time limit for one response. Scripts send few requests, so a server that needs longer is stuck.
+const ANSWER_BOUND: Duration = Duration::from_secs(60);
+
+#[test]
+fn etcd_says_what_the_golden_scripts_say() {
+    let differences = Differences::read(&root().join("differences.md"));
+    put_to(&NEW.server(), differences);
+}
+
+#[test]
+fn our_server_says_what_the_golden_scripts_say() {
+    put_to(&Launch::program_under_test(), Differences::default());
+}
+
+fn put_to(program: &Path, mut differences: Differences) {
+    let askable = |(name, text): &(String, String)| !turns_by_hand(text) && differences.can_ask(name);
+    let asked: Vec<_> = scripts(&root()).into_iter().filter(askable).collect();
+    assert!(asked.len() > 200, "only {} scripts to ask {}", asked.len(), program.display());
+
+    let mut wrong = Vec::new();
+    for ((name, golden), answer) in at_once(&asked, |runtime, (_, golden)| ask(runtime, program, golden)) {
+        match answer {
+            Ok(answer) => wrong.extend(differences.judge(name, golden, &answer)),
+            Err(error) => wrong.push(format!("{name} could not be asked: {error}")),
+        }
+    }
+    wrong.extend(differences.unasked());
+    wrong.sort();
+    assert!(wrong.is_empty(), "of {} scripts:\n\n{}", asked.len(), wrong.join("\n\n"));
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("state/tests/scripts")
+}
+
+fn turns_by_hand(script: &str) -> bool {
+    script.lines().any(|line| line.split(' ').next().is_some_and(|word| IN_MEMORY_ONLY.contains(&word)))
+}
+
+/// Starts a new server.
+fn start(program: &Path) -> Server {
+    let home = tempfile::tempdir().unwrap();
+    let launch = Launch::alone(program.to_path_buf(), home.path());
+    Server::start_as(launch, home)
+}
+
+/// Returns the output of the script when run against a new server.
+fn ask(runtime: &Runtime, program: &Path, golden: &str) -> std::io::Result<String> {
+    let server = start(program);
+    let remote = runtime.block_on(Remote::connect(server.endpoint(), ANSWER_BOUND));
+    goldenscript::generate(&mut Script::new(remote), golden)
+}
+
+/// Calls `work` for each item, several at once.
+fn at_once<T: Sync, A: Send>(all: &[T], work: impl Fn(&Runtime, &T) -> A + Sync) -> Vec<(&T, A)> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let waiting = Mutex::new(all.iter());
+    let done = Mutex::new(Vec::new());
+    std::thread::scope(|scope| {
+        for _ in 0..AT_ONCE {
+            scope.spawn(|| {
+                loop {
+                    // A separate statement, so that the lock is not held during the work.
+                    let next = waiting.lock().unwrap().next();
+                    let Some(next) = next else { return };
+                    let answer = work(&runtime, next);
+                    done.lock().unwrap().push((next, answer));
+                }
+            });
+        }
+    });
+    done.into_inner().unwrap()
+}

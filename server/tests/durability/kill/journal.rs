@@ -1,0 +1,51 @@
+//! Records what the clients observed in one round: writes that were acknowledged, with their
+//! revisions, writes without a response, reads, and the state of leases.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use prost::bytes::Bytes;
+use tenure_proto::mvccpb::KeyValue;
+
+use super::model::Write;
+
+#[derive(Default)]
+pub struct Journal(Mutex<Entries>);
+
+#[derive(Default)]
+pub struct Entries {
+    pub acknowledged: BTreeMap<i64, Write>,
+    /// Writes without a response, which may have happened. Revokes are recorded in
+    /// `revoked_perhaps` instead.
+    pub unanswered: Vec<Write>,
+    pub reads: Vec<Read>,
+    /// TTL of each lease in seconds.
+    pub granted: BTreeMap<i64, i64>,
+    pub granted_perhaps: BTreeMap<i64, i64>,
+    /// Number of grants without a response for which the server was to choose the ID.
+    pub granted_perhaps_somehow: usize,
+    pub revoked: Vec<i64>,
+    pub revoked_perhaps: Vec<i64>,
+}
+
+/// Response of a linearizable read of one key, and its revision.
+pub struct Read {
+    pub revision: i64,
+    pub key: Bytes,
+    pub pair: Option<KeyValue>,
+}
+
+impl Journal {
+    pub fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn acknowledge(&self, revision: i64, write: Write) {
+        let before = self.entries().acknowledged.insert(revision, write.clone());
+        assert!(before.is_none(), "revision {revision} was given to two writes: {before:?} and {write:?}");
+    }
+
+    pub fn leave_unanswered(&self, write: Write) {
+        self.entries().unanswered.push(write);
+    }
+}

@@ -1,0 +1,114 @@
+//! Tests that a server killed at any moment keeps its guarantees. In each round clients write,
+//! read, hold leases and watch while the process is killed (`kill -9`) and restarted on the same
+//! directory. Then the history since the last round is read back. Each revision in it must be
+//! exactly what one client requested:
+//!
+//! - Every acknowledged write is complete and at the revision that the client was told. No revision
+//!   is used twice or left out.
+//! - A write without a response is there completely or not at all.
+//! - Every read returned the true state at its revision.
+//! - Acknowledged leases exist with their TTL and keys, and revoked leases do not.
+//! - A watch that resumes after the last revision it saw misses nothing and repeats nothing.
+//!
+//! The test runs 20 rounds, or 200 with `TENURE_LONG=1`, or the number in `TENURE_ROUNDS`.
+//! `TENURE_SEED` repeats the random choices of a run, but not its timing.
+
+pub mod audit;
+pub mod journal;
+pub mod load;
+mod model;
+pub mod watcher;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use audit::Audit;
+use journal::Journal;
+use load::Worker;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tenure_harness::{Launch, Server};
+use watcher::Watcher;
+
+const WORKERS: usize = 8;
+/// Time limit for anything that a running server does at once.
+pub const BOUND: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_server_keeps_its_promises() {
+    let seed = tenure_harness::seed();
+    let rounds = rounds();
+    eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
+    let mut chance = StdRng::seed_from_u64(seed);
+    let mut server = tokio::task::block_in_place(with_frequent_snapshots);
+    let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, chance.random())).collect();
+    let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
+    let mut audit = Audit::new();
+
+    for round in 1..=rounds {
+        let journal = Arc::new(Journal::default());
+        for watcher in &mut watchers {
+            watcher.follow(&server.endpoint()).await;
+        }
+        let load: Vec<_> = workers
+            .drain(..)
+            .map(|worker| tokio::spawn(worker.work(server.endpoint(), journal.clone())))
+            .collect();
+        let moment = Duration::from_millis(chance.random_range(0..1500));
+        tokio::time::sleep(moment).await;
+        tokio::task::block_in_place(|| end(&mut server, &mut chance));
+        for worker in load {
+            let ended = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
+            workers.push(ended.expect("a worker found a fault; see above"));
+        }
+        for watcher in &mut watchers {
+            watcher.lost().await;
+        }
+        tokio::task::block_in_place(|| start(&mut server, &mut chance));
+        for watcher in &mut watchers {
+            watcher.follow(&server.endpoint()).await;
+        }
+        let found = audit.run(&server.endpoint(), &journal, &mut watchers).await;
+        eprintln!("round {round}, after {moment:?}: {found}");
+        if chance.random_bool(0.3) {
+            audit.compact(&server.endpoint()).await;
+        }
+    }
+}
+
+fn rounds() -> usize {
+    match std::env::var("TENURE_ROUNDS") {
+        Ok(text) => text.parse().expect("TENURE_ROUNDS must be a whole number"),
+        Err(_) if tenure_harness::long() => 200,
+        Err(_) => 20,
+    }
+}
+
+/// Starts a server that takes snapshots so often that the log is truncated constantly, and some
+/// kills interrupt that.
+fn with_frequent_snapshots() -> Server {
+    let home = tempfile::tempdir().unwrap();
+    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    launch.extra.extend(["--snapshot-count", "500"].map(str::to_owned));
+    Server::start_as(launch, home)
+}
+
+/// Kills the server, or in about one of ten rounds stops it with SIGTERM, which must keep the same
+/// guarantees.
+fn end(server: &mut Server, chance: &mut StdRng) {
+    if chance.random_bool(0.1) {
+        server.stop();
+    } else {
+        server.kill();
+    }
+}
+
+/// Restarts the server. In some rounds it is first killed during recovery, possibly several times.
+fn start(server: &mut Server, chance: &mut StdRng) {
+    while chance.random_bool(0.2) {
+        server.begin();
+        std::thread::sleep(Duration::from_millis(chance.random_range(0..400)));
+        server.kill();
+    }
+    server.restart();
+}

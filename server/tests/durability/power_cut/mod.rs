@@ -1,0 +1,226 @@
+//! Tests that a server keeps its guarantees when the power fails at any moment. As in the test
+//! `kill`, clients write, read, hold leases and watch. Then the process is killed, and each file
+//! loses any of its unsynced pages. The server must start on what is left, and the whole history
+//! must match what the clients were told.
+//!
+//! `recorder.c` is loaded into the server and records every write and sync; it needs a C compiler.
+//! `files.rs` chooses from the seed what is lost.
+//!
+//! The test runs 50 rounds, or 1000 with `TENURE_LONG=1`, or the number in `TENURE_ROUNDS`.
+//! `TENURE_SEED` repeats the random choices of a run, but not its timing. A failed round keeps the
+//! data directory as the power cut left it, and prints its path.
+
+mod files;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use files::RecordedFiles;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tenure_disk::Loss;
+use tenure_harness::{Launch, Server};
+use tokio::task::{JoinHandle, block_in_place};
+
+use crate::kill::BOUND;
+use crate::kill::audit::Audit;
+use crate::kill::journal::Journal;
+use crate::kill::load::Worker;
+use crate::kill::watcher::Watcher;
+
+const WORKERS: usize = 6;
+/// Rounds before a new member replaces the old one. The first moments of a member deserve as much
+/// testing as its later life.
+const ROUNDS_OF_A_MEMBER: usize = 20;
+
+/// A server under the recorder.
+struct Member {
+    server: Server,
+    files: RecordedFiles,
+    /// File that tells the recorder which sync to fail.
+    trigger: PathBuf,
+}
+
+impl Member {
+    /// Prepares a member without starting it. Snapshots are so frequent that the log is truncated
+    /// constantly.
+    fn new() -> Member {
+        let home = tempfile::tempdir().unwrap();
+        let (library, record) = (home.path().join("recorder.so"), home.path().join("record"));
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/durability/power_cut/recorder.c");
+        let built =
+            Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
+        assert!(built.expect("this test needs a C compiler, `cc`").success(), "recorder.c does not compile");
+        let program = home.path().join("recorded");
+        let script = format!(
+            "#!/bin/sh\nRECORDER_FILE='{}' LD_PRELOAD='{}' exec '{}' \"$@\"\n",
+            record.display(),
+            library.display(),
+            Launch::program_under_test().display()
+        );
+        tenure_harness::write_script(&program, &script);
+        let mut launch = Launch::alone(program, home.path());
+        let flags = ["--snapshot-count=300", "--snapshot-catchup-entries=20", "--log-segment-bytes=4MiB"];
+        launch.extra.extend(flags.map(str::to_owned));
+        let files = RecordedFiles::new(&launch.data_dir, &record);
+        Member { server: Server::prepared(launch, home), files, trigger: record.with_extension("fail") }
+    }
+
+    /// Cuts the power. In some rounds this happens again while the server is recovering.
+    fn cut_power(&mut self, chance: &mut StdRng) {
+        self.server.kill();
+        self.lose(chance);
+        while chance.random_bool(0.2) {
+            self.server.begin();
+            std::thread::sleep(Duration::from_millis(chance.random_range(0..400)));
+            self.server.kill();
+            self.lose(chance);
+        }
+    }
+
+    fn lose(&mut self, chance: &mut StdRng) {
+        let loss = match chance.random_range(0..10) {
+            0 => Loss::Everything,
+            1 => Loss::Nothing,
+            2..4 => Loss::Sectors(chance.random()),
+            _ => Loss::Pages(chance.random()),
+        };
+        self.files.follow();
+        self.files.cut_power(loss);
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let kept =
+                Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("power-cut-{}", std::process::id()));
+            self.files.put(&kept);
+            eprintln!("the data directory as the last power cut left it is in {}", kept.display());
+        }
+    }
+}
+
+fn begin_load(workers: &mut Vec<Worker>, endpoint: &str, journal: &Arc<Journal>) -> Vec<JoinHandle<Worker>> {
+    workers.drain(..).map(|worker| tokio::spawn(worker.work(endpoint.to_owned(), journal.clone()))).collect()
+}
+
+async fn end_load(load: Vec<JoinHandle<Worker>>, workers: &mut Vec<Worker>) {
+    for worker in load {
+        let ended = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
+        workers.push(ended.expect("a worker found a fault; see above"));
+    }
+}
+
+fn new_workers(chance: &mut StdRng) -> Vec<Worker> {
+    (0..WORKERS).map(|number| Worker::new(number, chance.random())).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn power_cuts_lose_nothing_that_was_acknowledged() {
+    let (seed, rounds) = (tenure_harness::seed(), rounds());
+    eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
+    let mut chance = StdRng::seed_from_u64(seed);
+    let mut repaired = 0;
+    for first in (0..rounds).step_by(ROUNDS_OF_A_MEMBER) {
+        let mut member = block_in_place(Member::new);
+        let mut workers = new_workers(&mut chance);
+        let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
+        let mut audit = Audit::new();
+        block_in_place(|| member.server.begin());
+        if chance.random_bool(0.5) {
+            std::thread::sleep(Duration::from_millis(chance.random_range(0..500)));
+            block_in_place(|| member.cut_power(&mut chance));
+            block_in_place(|| member.server.begin());
+        }
+        block_in_place(|| member.server.wait_until_ready());
+        for round in first + 1..=rounds.min(first + ROUNDS_OF_A_MEMBER) {
+            let (endpoint, journal) = (member.server.endpoint(), Arc::new(Journal::default()));
+            for watcher in &mut watchers {
+                watcher.follow(&endpoint).await;
+            }
+            let load = begin_load(&mut workers, &endpoint, &journal);
+            tokio::time::sleep(Duration::from_millis(chance.random_range(0..1000))).await;
+            block_in_place(|| member.cut_power(&mut chance));
+            end_load(load, &mut workers).await;
+            for watcher in &mut watchers {
+                watcher.lost().await;
+            }
+            block_in_place(|| member.server.restart());
+            for watcher in &mut watchers {
+                watcher.follow(&endpoint).await;
+            }
+            let found = audit.run(&endpoint, &journal, &mut watchers).await;
+            eprintln!("round {round}: {found}");
+            if chance.random_bool(0.3) {
+                audit.compact(&endpoint).await;
+            }
+        }
+        repaired += member.server.log().matches("damaged the end of the store's journal").count();
+    }
+    eprintln!("{repaired} damaged journals were repaired");
+}
+
+fn rounds() -> usize {
+    match std::env::var("TENURE_ROUNDS") {
+        Ok(text) => text.parse().expect("TENURE_ROUNDS must be a whole number"),
+        Err(_) if tenure_harness::long() => 1000,
+        Err(_) => 50,
+    }
+}
+
+/// Fails a sync of the store's journal. The kernel then marks the pages as clean although they are
+/// not on disk, and still returns their contents. The server stops, restarts, and truncates its
+/// log. The next power cut loses those pages for good.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_sync_is_not_believed_after_the_next_start() {
+    let mut chance = StdRng::seed_from_u64(tenure_harness::seed());
+    let mut member = block_in_place(Member::new);
+    let (mut workers, mut audit) = (new_workers(&mut chance), Audit::new());
+    let (endpoint, journal) = (member.server.endpoint(), Arc::new(Journal::default()));
+    block_in_place(|| member.server.restart());
+
+    let load = begin_load(&mut workers, &endpoint, &journal);
+    while journal.entries().acknowledged.len() < 200 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    std::fs::write(&member.trigger, ".jnl").unwrap();
+    let code = block_in_place(|| member.server.wait_until_ended());
+    assert_ne!(code, Some(0), "a server whose store failed does not end well");
+    assert!(!member.trigger.exists(), "it ended for another reason");
+    end_load(load, &mut workers).await;
+    member.files.follow();
+
+    block_in_place(|| member.server.restart());
+    let before = journal.entries().acknowledged.len();
+    let load = begin_load(&mut workers, &endpoint, &journal);
+    // The log is purged in steps of 1000 entries.
+    while journal.entries().acknowledged.len() < before + 4000 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    member.server.kill();
+    end_load(load, &mut workers).await;
+    member.files.follow();
+    member.files.cut_power(Loss::Everything);
+    block_in_place(|| member.server.restart());
+    eprintln!("{}", audit.run(&endpoint, &journal, &mut []).await);
+}
+
+/// Checks that the recorder sees everything that the server writes. The other tests depend on it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_recorder_misses_nothing() {
+    let mut chance = StdRng::seed_from_u64(tenure_harness::seed());
+    let mut member = block_in_place(Member::new);
+    let (mut workers, journal) = (new_workers(&mut chance), Arc::new(Journal::default()));
+    for _ in 0..2 {
+        block_in_place(|| member.server.restart());
+        let load = begin_load(&mut workers, &member.server.endpoint(), &journal);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        block_in_place(|| member.server.stop());
+        end_load(load, &mut workers).await;
+        member.files.follow();
+        assert_eq!(member.files.differences(), Vec::<PathBuf>::new());
+    }
+}

@@ -1,0 +1,13 @@
+//! Tests that saturate the machine or depend on real time. Each one holds [`MACHINE`].
+
+#![allow(clippy::unwrap_used)]
+
+mod keepalives_overload;
+mod leases;
+mod restarts;
+mod slow_watcher;
+
+use tokio::sync::RwLock;
+
+/// Tests that generate load take the write lock. Tests that mostly wait share the read lock.
+static MACHINE: RwLock<()> = RwLock::const_new(());
