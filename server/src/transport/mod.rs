@@ -14,6 +14,7 @@
 //! | `limits`    | HTTP/1 and HTTP/2 limits, each with the client that needs it           |
 //! | `threads`   | serves connections on several threads                                  |
 //! | `requests`  | runs a connection's requests in its own task                           |
+//! | `turns`     | limits the time for which a connection keeps its thread                |
 //! | `deadline`  | ends a call whose `grpc-timeout` has passed                            |
 //! | `services`  | passes a gRPC call to the service that it names                        |
 
@@ -30,7 +31,9 @@ mod socket;
 mod threads;
 pub mod tls;
 pub mod traffic;
+mod turns;
 
+use std::any::Any;
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::{Future, poll_fn};
@@ -47,9 +50,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{Request, Response, Version};
 use tonic::transport::server::Connected;
 
+use crate::budget::Client;
 pub use accept::AcceptFailures;
 pub use admission::Admission;
 pub use connection::{Caller, ConnectionInfo, RequestOrigin};
@@ -59,6 +63,11 @@ use requests::Requests;
 pub use services::{Named, Services};
 pub use socket::{ClientListener, ClientSocket, ReleasedSocket};
 pub use threads::ServingThreads;
+pub use turns::Paced;
+use turns::{Remote, in_turns};
+
+/// Number of connections that are accepted before other tasks run.
+const ACCEPTS_PER_TURN: u64 = 32;
 
 /// A service that answers every request, if only with an error status.
 pub trait Answers<B>:
@@ -94,14 +103,18 @@ pub async fn serve<O, C, S, B>(
     O: FnOnce() -> io::Result<C> + Send + 'static,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     S: Answers<B>,
-    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin + Send + 'static,
 {
     let (close, closing) = watch::channel(());
     {
         // The listener is dropped as soon as no more connections are accepted, so that clients do
         // not wait in its queue.
         let (mut incoming, mut stopping) = (pin!(incoming), pin!(stopping));
-        loop {
+        for accepted in 1_u64.. {
+            if accepted.is_multiple_of(ACCEPTS_PER_TURN) {
+                tokio::task::yield_now().await;
+            }
+
             let open = tokio::select! {
                 biased;
                 () = &mut stopping => break,
@@ -112,7 +125,8 @@ pub async fn serve<O, C, S, B>(
             threads.spawn(async move {
                 // An error means that the client has gone, or that no more files can be open.
                 if let Ok(connection) = open() {
-                    serve_connection(connection, service, &limits, closing).await;
+                    let origin = <dyn Any>::downcast_ref(&connection.connect_info()).cloned();
+                    run(origin, Box::pin(serve_connection(connection, service, &limits, closing))).await;
                 }
             });
         }
@@ -120,6 +134,15 @@ pub async fn serve<O, C, S, B>(
     drop(closing);
     close.send_replace(());
     close.closed().await;
+}
+
+/// Runs the task of a connection: in turns, and under the budget for responses. Connections of other
+/// members have no `origin`.
+pub async fn run(origin: Option<RequestOrigin>, mut connection: Pin<Box<impl Future>>) {
+    match origin.map(|origin| origin.connection.address) {
+        Some(address) => Client::serve(address, in_turns(Remote::Client, connection.as_mut())).await,
+        None => in_turns(Remote::Member, connection.as_mut()).await,
+    }
 }
 
 async fn serve_connection<C, S, B>(
@@ -130,18 +153,24 @@ async fn serve_connection<C, S, B>(
 ) where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     S: Answers<B>,
-    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin + Send + 'static,
 {
     let peer = connection.connect_info();
+    let client = Client::current();
     let answer = service_fn(move |request: Request<Incoming>| {
-        let (mut service, mut request) = (service.clone(), request.map(Body::new));
+        if request.version() == Version::HTTP_2 {
+            client.set_multiplexed();
+        }
+
+        let mut service = service.clone();
+        let mut request = request.map(|body| Body::new(Paced::new(body)));
         request.extensions_mut().insert(peer.clone());
         async move {
             poll_fn(|task| service.poll_ready(task)).await?;
-            service.call(request).await
+            service.call(request).await.map(|response| response.map(Paced::new))
         }
     });
-    let (connection, requests) = (TokioIo::new(connection), Requests::default());
+    let (connection, requests) = (TokioIo::new(Paced::new(connection)), Requests::default());
     let builder = limits.builder(requests.clone());
     if limits.http1 {
         let connection = builder.serve_connection_with_upgrades(connection, answer);

@@ -4,7 +4,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -12,7 +12,22 @@ use hyper::rt::Executor;
 use parking_lot::Mutex;
 use tokio::task::unconstrained;
 
-type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
+use super::turns;
+
+struct Request(Pin<Box<dyn Future<Output = ()> + Send>>);
+
+impl Future for Request {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let polled = self.0.as_mut().poll(context);
+        // `FuturesUnordered` polls all that are ready in one call, unless some wake themselves.
+        if polled.is_pending() && turns::is_over() {
+            context.waker().wake_by_ref();
+        }
+        polled
+    }
+}
 
 /// Takes the requests of one connection from the HTTP/2 library.
 #[derive(Clone, Default)]
@@ -22,7 +37,7 @@ pub struct Requests {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Requests {
     fn execute(&self, request: F) {
-        self.arrived.lock().push(Box::pin(request));
+        self.arrived.lock().push(Request(Box::pin(request)));
     }
 }
 
@@ -36,7 +51,12 @@ impl Requests {
         // together, and would stop each of them once it is reached.
         let mut requests = pin!(unconstrained(poll_fn(|context| {
             running.extend(std::mem::take(&mut *self.arrived.lock()));
-            while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {}
+            while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {
+                if turns::is_over() {
+                    context.waker().wake_by_ref();
+                    break;
+                }
+            }
             if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })));
         let mut is_open = true;

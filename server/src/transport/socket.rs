@@ -14,6 +14,10 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 /// File mode of a Unix socket: its owner and group may connect. Callers are not checked in any
 /// other way.
 const MODE: Mode = Mode::from_raw_mode(0o660);
+/// Maximum number of bytes that wait in the kernel beyond those in flight. By default there are
+/// megabytes, and on a slow link the response to a renewal waits behind all of them.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 /// A listener for clients.
 #[derive(Debug)]
@@ -62,6 +66,8 @@ impl ClientListener {
                 // If this fails, the client has gone, or its responses take slightly longer.
                 // Neither is a reason to refuse it.
                 let _ = socket.set_nodelay(true);
+                #[cfg(target_os = "linux")]
+                let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                 Ok(ClientSocket::Tcp(socket))
             }
             ClientListener::Unix(socket) => Ok(ClientSocket::Unix(socket.listener.accept().await?.0)),
@@ -87,7 +93,7 @@ impl ClientSocket {
     /// Returns the client's address, or `None` for a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
-            ClientSocket::Tcp(socket) => socket.peer_addr().ok(),
+            ClientSocket::Tcp(socket) => socket.peer_addr().ok().map(super::net::canonical),
             ClientSocket::Unix(_) => None,
         }
     }

@@ -1,6 +1,6 @@
-//! TLS for accepted connections. A handshake has ten seconds. At most [`HANDSHAKES_MAX`] can be
-//! unfinished; a further one ends the oldest, so that callers who connect and say nothing keep
-//! nobody out.
+//! TLS for accepted connections. A caller has ten seconds for its first byte, and ten for the
+//! handshake. At most [`HANDSHAKES_MAX`] can be unfinished; a further one ends the oldest, so that
+//! callers who connect and say nothing keep nobody out.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,10 +18,12 @@ use tokio_rustls::TlsAcceptor;
 use super::reload::Reloaded;
 use super::socket::{FirstByte, Opened, TlsSocket};
 use super::{Error, callers, files, pair, provider, versions};
+use crate::bulk;
 use crate::config::{KeyPair, Tls};
 use crate::metrics::Stopwatch;
 use crate::transport::ConnectionInfo;
 
+const CLIENT_PORT: &str = "client";
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 const HANDSHAKES_MAX: usize = 500;
 /// Minimum interval between two warnings of refused connections.
@@ -81,7 +83,7 @@ impl Acceptor {
         let (watched, settings) = (files::of(tls, &pair), tls.clone());
         Ok(Acceptor {
             config: Reloaded::new(watched, Box::new(move || config(&settings, &pair)))?,
-            port: if tls.prefix.is_empty() { "client" } else { "peer" },
+            port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
             checks_addresses: tls.checks_addresses,
             names_users: tls.names_users,
             handshakes: Mutex::default(),
@@ -102,12 +104,7 @@ impl Acceptor {
         let (acceptor, info) = (self.clone(), Arc::new(ConnectionInfo::new(address)));
         let known = info.clone();
         let opening = Box::pin(async move {
-            let (_place, ended) = acceptor.enter();
-            let opened = tokio::select! {
-                opened = acceptor.open(socket, &info, schemes) => opened,
-                () = tokio::time::sleep(HANDSHAKE_MAX) => Err(io::ErrorKind::TimedOut.into()),
-                _ = ended => Err(io::Error::other("too many others came, and the handshake had not ended")),
-            };
+            let opened = acceptor.open(socket, &info, schemes).await;
             opened.inspect_err(|error| acceptor.warn(address, error))
         });
         TlsSocket::opening(opening, known)
@@ -117,7 +114,7 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let first = socket.read_u8().await?;
+        let first = self.limited(socket.read_u8()).await?;
         let socket = FirstByte::new(first, socket);
         if first != HANDSHAKE_RECORD {
             return match schemes.plain {
@@ -128,6 +125,29 @@ impl Acceptor {
         if !schemes.tls {
             return Err(io::Error::other("the caller speaks TLS at an http:// address"));
         }
+
+        // A signature takes up to milliseconds, and all clients reconnect at once after an outage.
+        if self.port == CLIENT_PORT {
+            bulk::turn().await;
+        }
+        self.limited(self.handshake(socket, info)).await
+    }
+
+    /// Runs a step that waits for the caller, within the limits of unfinished handshakes.
+    async fn limited<T>(&self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let (_place, ended) = self.enter();
+        tokio::select! {
+            biased;
+            done = step => done,
+            () = tokio::time::sleep(HANDSHAKE_MAX) => Err(io::ErrorKind::TimedOut.into()),
+            _ = ended => Err(io::Error::other("too many others came, and the handshake had not ended")),
+        }
+    }
+
+    async fn handshake<S>(&self, socket: FirstByte<S>, info: &ConnectionInfo) -> io::Result<Opened<S>>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
         let stream = TlsAcceptor::from(self.config.get()).accept(socket).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         if let (true, Some(certificate), Some(address)) = (self.checks_addresses, certificate, info.address)
