@@ -20,6 +20,7 @@ mod maintenance;
 mod measured;
 mod message_size;
 mod needs;
+mod offloaded;
 mod reason;
 mod reflection;
 mod registry;
@@ -63,6 +64,8 @@ pub use identity::IdentityLayer;
 pub use login::Credentials;
 pub use measured::MeasuredLayer;
 pub use message_size::MessageSizeLayer;
+use offloaded::Offloaded;
+pub use reply::charged_body;
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.
 const MESSAGE_OVERHEAD: usize = 512 << 10;
@@ -114,11 +117,17 @@ pub fn services(
     let sessions =
         sessions::SessionService { headers: headers.clone(), here: node.here(), stopping: stopping.clone() };
     let elections = elections::ElectionsService::new(headers.clone(), node.here());
-    let locks = locks::LocksService::new(headers.clone(), node.here());
+    let locks = locks::LocksService::new(headers.clone(), node.here(), limits.budget.clone());
     let v3lock = v3lock::LockService { headers: headers.clone(), here: node.here() };
     let v3election = v3election::ElectionService { headers: headers.clone(), here: node.here() };
     let keys = keys::KeysService { headers: headers.clone(), reader: node.reader.clone() };
-    let registry = registry::RegistryService::new(headers.clone(), node.here(), checks, stopping.clone());
+    let registry = registry::RegistryService::new(
+        headers.clone(),
+        node.here(),
+        checks,
+        limits.budget.clone(),
+        stopping.clone(),
+    );
     let revisions = revisions::RevisionsService::new(headers.clone(), node);
     let auth = auth::AuthService {
         headers,
@@ -128,31 +137,31 @@ pub fn services(
         credentials,
     };
     macro_rules! sized {
-        ($server:ident, $service:expr) => {
-            Named::new(
+        ($server:ident, $service:expr $(, $wrapper:ident)?) => {
+            Named::new($($wrapper)?(
                 $server::new($service)
                     .max_decoding_message_size(limits.message_bytes_max())
-                    .max_encoding_message_size(usize::MAX),
-            )
+                    .max_encoding_message_size(usize::MAX)
+            ))
         };
     }
     Services::new([
         sized!(KvServer, kv),
         sized!(WatchServer, watch),
         sized!(LeaseServer, lease),
-        sized!(LocksServer, locks),
-        sized!(SessionsServer, sessions),
-        sized!(ElectionsServer, elections),
-        sized!(RegistryServer, registry),
-        sized!(LockServer, v3lock),
-        sized!(ElectionServer, v3election),
+        sized!(LocksServer, locks, Offloaded),
+        sized!(SessionsServer, sessions, Offloaded),
+        sized!(ElectionsServer, elections, Offloaded),
+        sized!(RegistryServer, registry, Offloaded),
+        sized!(LockServer, v3lock, Offloaded),
+        sized!(ElectionServer, v3election, Offloaded),
         sized!(ClusterServer, cluster),
         sized!(MaintenanceServer, maintenance),
         sized!(AuthServer, auth),
         sized!(KeysServer, keys),
         sized!(RevisionsServer, revisions),
         // For generic gRPC tools.
-        Named::new(HealthServer::new(health::HealthService { stopping: stopping.clone() })),
+        Named::new(HealthServer::new(health::HealthService::new(node, stopping.clone()))),
         Named::rare(reflection::CURRENT, || Named::new(reflection::current())),
         Named::rare(reflection::FORMER, || Named::new(reflection::former())),
     ])

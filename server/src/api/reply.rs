@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use http_body::Frame;
+use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -65,6 +66,15 @@ pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
 
     let budget = budget.clone();
     with_body(M::default(), frames(message, |message| [message], move |bytes| budget.charge(bytes)))
+}
+
+/// Returns a plain HTTP body that is charged to the budget.
+pub fn charged_body(content: Bytes, budget: &Budget) -> Body {
+    let mut parts = Parts::default();
+    parts.encoded(content);
+
+    let frames = send(budget.charge(parts.length()), parts);
+    Body::new(StreamBody::new(frames.map(|frame| frame.map(Frame::data))))
 }
 
 /// Returns a stream of the messages into which `split` divides `whole`.

@@ -3,21 +3,24 @@
 
 use std::convert::Infallible;
 
-use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use bytes::{Buf, Bytes};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, Full, Limited, StreamBody};
+use prost_reflect::MessageDescriptor;
 use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use tonic::codegen::http::{HeaderMap, Method, Request, Response, Uri};
 use tonic::{Code, Status};
 
 use super::frames::{Unframer, frame};
 use super::json::Decoded;
 use super::routes::Route;
 use super::split::Splitter;
+use super::text::Text;
 use super::{GrpcRoutes, json, refusal, typed, unknown};
-use crate::transport::RequestOrigin;
+use crate::transport::{Paced, RequestOrigin};
+use crate::{bulk, simulation};
 
 /// HTTP headers that become metadata under the same name. Other metadata needs the prefix
 /// [`METADATA_PREFIX`].
@@ -25,6 +28,8 @@ const PASSED_ON: [HeaderName; 3] =
     [AUTHORIZATION, HeaderName::from_static("grpc-timeout"), HeaderName::from_static("tenure-guard")];
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const JSON: &str = "application/json";
+/// Size up to which a request is parsed on the runtime's thread.
+const INLINE_BYTES_MAX: usize = 16 << 10;
 
 pub async fn call<S: GrpcRoutes>(
     route: &Route,
@@ -36,7 +41,7 @@ pub async fn call<S: GrpcRoutes>(
     let strict = unknown::are_refused(&head.headers);
     if route.asks_many {
         let messages = StreamBody::new(Box::pin(requests(route, body, body_bytes_max, strict)));
-        return forward(route, service, &head, Body::new(messages)).await;
+        return forward(route, service, &head, Body::new(Paced::new(messages))).await;
     }
     let message = match one(route, body, body_bytes_max).await {
         Ok(message) => message,
@@ -61,7 +66,7 @@ async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, message
     {
         return if route.answers_many { ended(&status) } else { refused(&status) };
     }
-    if route.answers_many { lines(route, response.into_body()).await } else { whole(route, response).await }
+    convert(route, response.into_body()).await
 }
 
 pub async fn ask<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Response<Body> {
@@ -106,7 +111,23 @@ async fn one(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Sta
             "the request cannot be read, or is larger than the server reads: {error}"
         ))
     })?;
-    json::read(&body.to_bytes(), &route.input).map_err(Status::invalid_argument)
+
+    let mut body = body.aggregate();
+    let length = body.remaining();
+    let kind = route.input.clone();
+    let mut read = move || json::read(&body.copy_to_bytes(length), &kind).map_err(Status::invalid_argument);
+    if length <= INLINE_BYTES_MAX {
+        return read();
+    }
+    bulk::run(read).await.map_err(|error| Status::unavailable(error.to_string()))?
+}
+
+/// Parses one request of a stream. It may renew many sessions, so it does not queue with bulk work.
+async fn read_streamed(object: Bytes, kind: MessageDescriptor) -> Result<Decoded, String> {
+    if object.len() <= INLINE_BYTES_MAX {
+        return json::read(&object, &kind);
+    }
+    simulation::blocking(move || json::read(&object, &kind)).await.map_err(|error| error.to_string())?
 }
 
 type Frame = http_body::Frame<Bytes>;
@@ -129,7 +150,7 @@ fn requests(
             loop {
                 match splitter.next() {
                     Ok(Some(object)) => {
-                        return Some(match json::read(&object, &kind) {
+                        return Some(match read_streamed(object, kind).await {
                             Ok(message) if strict && !message.unknown.is_empty() => {
                                 (Err(unknown::refusal(&message.unknown)), None)
                             }
@@ -168,86 +189,37 @@ pub async fn message(response: Response<Body>) -> Result<Bytes, Status> {
     if let Some(status) = failed(response.headers()) {
         return Err(status);
     }
-    let collected = response.into_body().collect().await?;
-    if let Some(status) = collected.trailers().and_then(failed) {
-        return Err(status);
-    }
+
+    let mut body = response.into_body();
     let mut messages = Unframer::default();
-    messages.push(&collected.to_bytes());
+    while let Some(frame) = body.frame().await.transpose()? {
+        if let Some(status) = frame.trailers_ref().and_then(failed) {
+            return Err(status);
+        }
+        messages.push(&frame.into_data().unwrap_or_default());
+    }
     Ok(messages.next().unwrap_or_default())
 }
 
-/// Converts the response to a unary request.
-async fn whole(route: &Route, response: Response<Body>) -> Response<Body> {
-    let message = match message(response).await {
-        Ok(message) => message,
+/// Converts the body of a response. The HTTP status is sent when the first text is available or the
+/// call has ended.
+async fn convert(route: &Route, body: Body) -> Response<Body> {
+    let mut text = Text::new(route, body);
+    let body = match text.next().await {
+        Err(status) if route.answers_many => return ended(&status),
         Err(status) => return refused(&status),
+        Ok(None) => Body::empty(),
+        Ok(Some(whole)) if !route.answers_many && !text.is_partial() => Body::new(Full::new(whole)),
+        Ok(Some(first)) => Body::new(StreamBody::new(text.after(first).map_ok(Frame::data))),
     };
-    match json::write(&message, &route.output) {
-        Ok(text) => typed(StatusCode::OK, JSON, text),
-        Err(text) => refused(&Status::internal(format!("an answer cannot be written as JSON: {text}"))),
-    }
-}
 
-/// Converts the responses of a stream to one line each. The HTTP status is sent when the first line
-/// is available or the stream has ended.
-async fn lines(route: &Route, body: Body) -> Response<Body> {
-    let mut answers = Answers {
-        body: Some(BodyStream::new(body)),
-        messages: Unframer::default(),
-        kind: route.output.clone(),
-    };
-    let first = match answers.next().await {
-        None => return typed(StatusCode::OK, JSON, String::new()),
-        Some(Err(status)) => return ended(&status),
-        Some(Ok(line)) => line,
-    };
-    let rest = stream::unfold(answers, |mut answers| async move {
-        let line = answers.next().await?;
-        Some((line.unwrap_or_else(|status| refusal::line(&status)), answers))
-    });
-    let body = stream::iter([first]).chain(rest).map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
-    let mut response = Response::new(Body::new(StreamBody::new(Box::pin(body))));
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-    // By default, nginx holds lines back until its buffer is full.
-    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-    response
-}
-
-struct Answers {
-    /// `None` once the stream has ended.
-    body: Option<BodyStream<Body>>,
-    messages: Unframer,
-    kind: prost_reflect::MessageDescriptor,
-}
-
-impl Answers {
-    async fn next(&mut self) -> Option<Result<String, Status>> {
-        loop {
-            if let Some(message) = self.messages.next() {
-                let line = json::write(&message, &self.kind).map(|json| format!("{{\"result\":{json}}}\n"));
-                return Some(line.map_err(Status::internal));
-            }
-            let frame = self.body.as_mut()?.next().await;
-            let end = match frame {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(piece) => {
-                        self.messages.push(&piece);
-                        continue;
-                    }
-                    Err(frame) => frame.into_trailers().ok().as_ref().and_then(Status::from_header_map),
-                },
-                Some(Err(status)) => Some(status),
-                None => None,
-            };
-            self.body = None;
-            if let Some(status) = end
-                && status.code() != Code::Ok
-            {
-                return Some(Err(status));
-            }
-        }
+    if route.answers_many {
+        // By default, nginx holds lines back until its buffer is full.
+        response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     }
+    response
 }
 
 /// Returns the error response to a unary call.

@@ -24,6 +24,7 @@ use url::Url;
 
 use super::routes::Routes;
 use super::{Shared, json, plain, stored, typed};
+use crate::bulk;
 use crate::config::Console;
 
 pub const PATH: &str = "/ui/";
@@ -86,20 +87,25 @@ pub async fn answer(shared: &Shared, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().strip_prefix(PATH).unwrap_or_default();
     match (name, &head.method) {
-        ("decode", &Method::POST) => {
-            let body = Limited::new(body, shared.body_bytes_max).collect().await;
-            let routes = shared.routes.get().await;
-            match body.map_err(|error| error.to_string()).and_then(|body| decoded(&body.to_bytes(), routes)) {
-                Ok(records) => typed(StatusCode::OK, "application/json", records.to_string()),
-                Err(why) => plain(StatusCode::BAD_REQUEST, format!("{why}\n")),
-            }
-        }
+        ("decode", &Method::POST) => match decode(shared, body).await {
+            Ok(records) => typed(StatusCode::OK, "application/json", records),
+            Err(why) => plain(StatusCode::BAD_REQUEST, format!("{why}\n")),
+        },
         (_, &Method::GET | &Method::HEAD) => match name {
             "settings" => typed(StatusCode::OK, "application/json", settings(shared).to_string()),
             _ => file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
         },
         _ => plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
     }
+}
+
+async fn decode(shared: &Shared, body: Body) -> Result<String, String> {
+    let body =
+        Limited::new(body, shared.body_bytes_max).collect().await.map_err(|error| error.to_string())?;
+    let routes = shared.routes.get().await.clone();
+
+    let records = bulk::run(move || decoded(&body.to_bytes(), &routes).map(|records| records.to_string()));
+    records.await.map_err(|error| error.to_string())?
 }
 
 fn file(shared: &Shared, wanted: &str, asked: &HeaderMap) -> Response<Body> {

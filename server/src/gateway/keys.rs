@@ -28,9 +28,11 @@ use tenure_proto::etcdserverpb::{
     LeaseRevokeResponse, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use tenure_proto::mvccpb::KeyValue;
 use tonic::body::Body;
 use tonic::codegen::http::header::{
-    ALLOW, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, WWW_AUTHENTICATE,
+    ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
+    WWW_AUTHENTICATE,
 };
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
@@ -38,6 +40,8 @@ use tonic::{Code, Status};
 
 use super::frames::{Unframer, frame};
 use super::{GrpcRoutes, call, plain, refusal};
+use crate::api;
+use crate::budget::Budget;
 
 pub const PATH: &str = "/v1/keys/";
 /// Maximum time that a request waits for a change. Proxies end longer ones.
@@ -74,6 +78,7 @@ struct Question {
 pub async fn answer<S: GrpcRoutes>(
     service: S,
     request: Request<Body>,
+    budget: &Budget,
     value_bytes_max: usize,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
@@ -83,7 +88,7 @@ pub async fn answer<S: GrpcRoutes>(
     };
     let call = Calls { service, head: &head };
     let answered = match head.method {
-        Method::GET | Method::HEAD => call.read(&question).await,
+        Method::GET | Method::HEAD => call.read(&question, budget).await,
         Method::PUT => match value(&head, body, value_bytes_max).await {
             Ok(value) => call.write(&question, value).await,
             Err((status, text)) => return plain(status, text),
@@ -211,12 +216,19 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         A::decode(call::message(response).await?).map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn read(&self, question: &Question) -> Result<Response<Body>, Status> {
+    async fn read(&self, question: &Question, budget: &Budget) -> Result<Response<Body>, Status> {
         let mut found: RangeResponse = self.unary(RANGE, &question.range()).await?;
         if let Some(wait) = question.wait
             && !is_news(question, &found)
         {
             let next = found.header.as_ref().map_or(0, |header| header.revision) + 1;
+            // The caller has this value, so it is not kept during the wait.
+            found.kvs = found
+                .kvs
+                .iter()
+                .map(|kv| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() })
+                .collect();
+
             // After the time is over, the first answer still holds.
             if let Ok(changed) = tokio::time::timeout(wait, self.next_change(question, next)).await {
                 changed?;
@@ -232,8 +244,9 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         if !is_news(question, &found) {
             return Ok(tagged(empty(StatusCode::NOT_MODIFIED), record.mod_revision));
         }
-        let mut response = Response::new(Body::new(Full::from(record.value.clone())));
+        let mut response = Response::new(api::charged_body(record.value.clone(), budget));
         let headers = response.headers_mut();
+        headers.insert(CONTENT_LENGTH, record.value.len().into());
         // A browser must not run a value as a page or a script.
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));

@@ -8,6 +8,8 @@
 //! |--------------|----------------------------------------------------------------------------|
 //! | `routes`     | maps paths to RPCs, as declared in the descriptors                         |
 //! | `json`       | converts messages to JSON and back, with etcd's conventions                |
+//! | `transcode`  | converts responses to JSON as their bytes arrive                           |
+//! | `text`       | reads a response's body as pieces of JSON                                  |
 //! | `split`      | splits a body into JSON objects                                            |
 //! | `frames`     | adds and removes gRPC's message framing                                    |
 //! | `call`       | carries out one call: request, response, error                             |
@@ -33,6 +35,8 @@ mod refusal;
 mod routes;
 mod split;
 mod stored;
+mod text;
+mod transcode;
 mod unknown;
 mod websocket;
 
@@ -51,6 +55,7 @@ use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tower_layer::Layer;
 
+use crate::budget::Budget;
 use crate::config::{Console, Http, Origins};
 use crate::on_demand::OnDemand;
 pub use alone::PagesAloneLayer;
@@ -65,8 +70,9 @@ pub struct GatewayLayer {
 
 struct Shared {
     http: Http,
-    routes: OnDemand<Routes>,
+    routes: OnDemand<Arc<Routes>>,
     pages: Arc<Pages>,
+    budget: Budget,
     /// Maximum size in bytes of the body of a unary request, and of each request of a stream.
     body_bytes_max: usize,
     /// Maximum size in bytes of a message for the services.
@@ -75,11 +81,13 @@ struct Shared {
 
 impl GatewayLayer {
     /// `message_bytes_max` is the size in bytes of the largest message that the services read.
-    pub fn new(http: Http, pages: Arc<Pages>, message_bytes_max: usize) -> GatewayLayer {
+    pub fn new(http: Http, pages: Arc<Pages>, budget: Budget, message_bytes_max: usize) -> GatewayLayer {
         // Base64 turns three bytes into four. The constant leaves room for field names and numbers.
         let body_bytes_max = message_bytes_max / 3 * 4 + (64 << 10);
-        let routes = OnDemand::new(Routes::new);
-        GatewayLayer { shared: Arc::new(Shared { http, routes, pages, body_bytes_max, message_bytes_max }) }
+        let routes = OnDemand::new(|| Arc::new(Routes::new()));
+        GatewayLayer {
+            shared: Arc::new(Shared { http, routes, pages, budget, body_bytes_max, message_bytes_max }),
+        }
     }
 }
 
@@ -163,7 +171,7 @@ async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
     let mut response = if request.method() == Method::OPTIONS {
         plain(StatusCode::OK, "")
     } else if is_key {
-        keys::answer(service, request, shared.message_bytes_max).await
+        keys::answer(service, request, &shared.budget, shared.message_bytes_max).await
     } else if is_console {
         console::answer(shared, request).await
     } else if shared.has_console() && console::is_visit(&request) {

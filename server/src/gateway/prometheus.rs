@@ -26,6 +26,7 @@ use tonic::{Code, Status};
 use super::frames::frame;
 use super::{GrpcRoutes, call, plain, typed};
 use crate::node::{LocalStore, Node, registry};
+use crate::offload::{self, Lane};
 
 pub const PATH: &str = "/v1/prometheus/sd";
 /// Name of the endpoint that is used if the query names none. An instance without it is listed with
@@ -35,6 +36,7 @@ const META: &str = "__meta_tenure_";
 /// The call that needs the same permission as the page.
 const LOOKUP: &str = "/tenure.v1.Registry/Lookup";
 
+#[derive(Clone)]
 pub struct Discovery {
     registry: Registry<LocalStore>,
 }
@@ -57,6 +59,11 @@ impl Discovery {
             Ok(question) => question,
             Err(text) => return plain(StatusCode::BAD_REQUEST, text),
         };
+
+        offload::run(Lane::Listing, self.clone().targets(question)).await
+    }
+
+    async fn targets(self, question: Question) -> Response<Body> {
         match self.instances(&question).await {
             Ok(Some(instances)) => {
                 let groups =

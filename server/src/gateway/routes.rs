@@ -2,8 +2,11 @@
 //! are POST requests whose body is the whole request message.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
+
+use super::transcode::Schema;
 
 /// An RPC that the gateway serves.
 #[derive(Debug)]
@@ -11,7 +14,7 @@ pub struct Route {
     /// Path of the gRPC method: `/package.Service/Method`.
     pub method: String,
     pub input: MessageDescriptor,
-    pub output: MessageDescriptor,
+    pub output: Arc<Schema>,
     /// The request and the response, respectively, are streams of messages.
     pub asks_many: bool,
     pub answers_many: bool,
@@ -48,7 +51,7 @@ impl Routes {
             known.routes.push(Route {
                 method: format!("/{}/{}", method.parent_service().full_name(), method.name()),
                 input: method.input(),
-                output: method.output(),
+                output: Arc::new(Schema::new(&method.output())),
                 asks_many: method.is_client_streaming(),
                 answers_many: method.is_server_streaming(),
             });

@@ -6,15 +6,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{SinkExt, StreamExt, stream};
-use http_body_util::{BodyStream, StreamBody};
+use futures::{Sink, SinkExt, StreamExt, stream};
+use http_body::Body as _;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
@@ -22,6 +25,7 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Request, Response, StatusCode};
 
 use super::{GrpcRoutes, Shared, call, plain};
+use crate::transport::{self, Paced, RequestOrigin};
 
 /// Buffer size per socket and direction, in bytes. Most sockets carry few and short messages.
 const BUFFER_BYTES: usize = 4 << 10;
@@ -47,7 +51,9 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
         head.headers.insert(AUTHORIZATION, token);
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
-    tokio::spawn(converse(shared.clone(), service, head, upgrade));
+
+    let origin = head.extensions.get::<RequestOrigin>().cloned();
+    tokio::spawn(transport::run(origin, Box::pin(converse(shared.clone(), service, head, upgrade))));
     response
 }
 
@@ -95,20 +101,35 @@ async fn converse<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, u
         });
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(body))));
         let response = call::call(route, service, request, shared.body_bytes_max).await;
-        let mut pieces = BodyStream::new(response.into_body());
-        // Each piece is a complete response.
-        while let Some(Ok(piece)) = pieces.next().await {
-            let Some(text) = piece.into_data().ok().and_then(|text| Utf8Bytes::try_from(text).ok()) else {
-                continue;
-            };
-            if answers.send(Message::Text(text.trim_end().into())).await.is_err() {
-                return;
-            }
+        // After an error the socket is dropped without a closing handshake.
+        if send(response.into_body(), &mut answers).await.is_some() {
+            let _ = answers.close().await;
         }
-        let _ = answers.close().await;
     };
     tokio::select! {
         () = ask => {}
         () = answer => {}
     }
+}
+
+/// Sends each line of a body as a message, in fragments if it arrives in pieces. Returns `None` if
+/// the body or the socket fails.
+async fn send(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Option<()> {
+    let fragment = |text, kind, is_final| Message::Frame(Frame::message(text, OpCode::Data(kind), is_final));
+    let mut body = Paced::new(body);
+    let mut kind = Data::Text;
+
+    while let Some(piece) = body.frame().await {
+        let Ok(text) = piece.ok()?.into_data() else { continue };
+        let line = text.strip_suffix(b"\n");
+        let is_final = line.is_some() || body.is_end_stream();
+
+        socket.send(fragment(text.slice_ref(line.unwrap_or(&text)), kind, is_final)).await.ok()?;
+        kind = if is_final { Data::Text } else { Data::Continue };
+    }
+
+    if kind == Data::Continue {
+        socket.send(fragment(Bytes::new(), kind, true)).await.ok()?;
+    }
+    Some(())
 }

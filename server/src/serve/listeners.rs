@@ -1,16 +1,15 @@
 //! Client listeners: accept connections and serve gRPC, JSON and the HTTP pages on them.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use futures::Stream;
 use tenure_data::data_dir::Identity;
-use tenure_data::urls::Scheme;
 use tenure_grpc::coalesced::CoalescedWrites;
 use tokio::sync::watch;
 use tower_layer::Layer;
 
+use super::addresses::addresses;
 use super::{Error, memory, stopped};
 use crate::api;
 use crate::checks::CheckResults;
@@ -82,7 +81,7 @@ pub fn serve_clients(
     tokio::spawn(budget.clone().supervise());
 
     let api_limits = api::Limits {
-        budget,
+        budget: budget.clone(),
         request_bytes_max: config.limits.request_bytes_max,
         txn_operations_max: config.limits.txn_ops_max,
     };
@@ -91,7 +90,7 @@ pub fn serve_clients(
     let identities = api::IdentityLayer::new(node, credentials.clone());
     let Identity { cluster, member, .. } = *identity;
     let services = api::services(node, cluster, member, &api_limits, credentials, front.checks, stopping);
-    let gateway = GatewayLayer::new(config.http.clone(), front.pages, api_limits.message_bytes_max());
+    let gateway = GatewayLayer::new(config.http.clone(), front.pages, budget, api_limits.message_bytes_max());
     let measured = api::MeasuredLayer::new(front.grpc);
     let service = identities.layer(api_limits.message_size().layer(services));
     let service = DeadlineLayer.layer(front.audit.layer(service));
@@ -108,20 +107,6 @@ pub struct Door {
     listener: ClientListener,
     acceptor: Option<Arc<Acceptor>>,
     schemes: Schemes,
-}
-
-/// Returns the addresses of these URLs. An address that is listed with and without TLS is one, at
-/// which the first byte tells the two apart.
-pub fn addresses(urls: &[ListenUrl]) -> BTreeMap<&ListenAddress, Schemes> {
-    let mut addresses = BTreeMap::new();
-    for url in urls {
-        let schemes = addresses.entry(url.address()).or_insert(Schemes { plain: false, tls: false });
-        match url.url().scheme() {
-            Scheme::Http | Scheme::Unix => schemes.plain = true,
-            Scheme::Https | Scheme::Unixs => schemes.tls = true,
-        }
-    }
-    addresses
 }
 
 pub fn listen(

@@ -107,7 +107,7 @@ impl Parts {
         frame
     }
 
-    fn encoded(&mut self, bytes: Bytes) {
+    pub fn encoded(&mut self, bytes: Bytes) {
         self.length += bytes.len();
         self.queue.push_back(Part::Encoded(bytes));
     }

@@ -1,0 +1,119 @@
+//! Reads the body of a gRPC response as JSON text, in pieces of bounded size.
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
+use http_body_util::BodyExt;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::refusal;
+use super::routes::Route;
+use super::transcode::Transcoder;
+use crate::budget::FRAME_BYTES;
+use crate::bulk;
+
+/// Size up to which a line of a stream is one piece. Some clients parse each HTTP chunk by itself.
+const LINE_BYTES_MAX: usize = 8 << 20;
+
+/// The text of a response: one object, or for a stream one line per message.
+pub struct Text {
+    body: Body,
+    is_stream: bool,
+    transcoder: Transcoder,
+    /// The part of the last frame that the transcoder has not received yet.
+    unread: Bytes,
+    /// The last piece ended inside a message.
+    is_partial: bool,
+}
+
+/// Text that keeps the frame from which it was made, and so its share of the budget for responses.
+struct Piece {
+    text: Vec<u8>,
+    _frame: Bytes,
+}
+
+impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
+impl Text {
+    pub fn new(route: &Route, body: Body) -> Text {
+        let transcoder = Transcoder::new(route.output.clone());
+        Text { body, is_stream: route.answers_many, transcoder, unread: Bytes::new(), is_partial: false }
+    }
+
+    pub fn is_partial(&self) -> bool {
+        self.is_partial
+    }
+
+    /// Returns the next piece, or `None` at the end. No piece spans two messages.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let mut text = Vec::new();
+        if self.is_stream && !self.is_partial {
+            text.extend_from_slice(b"{\"result\":");
+        }
+
+        let mut frame = Bytes::new();
+        let enough = if self.is_stream { LINE_BYTES_MAX } else { 1 };
+        loop {
+            let has_ended = self.transcoder.write(&mut text).map_err(|error| {
+                Status::internal(format!("the response cannot be written as JSON: {error}"))
+            })?;
+            if has_ended || text.len() >= enough {
+                self.is_partial = !has_ended;
+                break;
+            }
+
+            let Some(input) = self.input().await? else { return Ok(None) };
+            self.transcoder.push(&input);
+            if !self.is_stream {
+                text.reserve(input.len() * 3 / 2 + 128);
+                frame = input;
+            }
+        }
+
+        if self.is_stream && !self.is_partial {
+            text.extend_from_slice(b"}\n");
+        }
+        Ok(Some(Bytes::from_owner(Piece { text, _frame: frame })))
+    }
+
+    /// Returns the next bytes of the body, as many as may be converted in one turn.
+    async fn input(&mut self) -> Result<Option<Bytes>, Status> {
+        if !self.unread.is_empty() {
+            bulk::turn().await;
+        }
+
+        while self.unread.is_empty() {
+            let Some(frame) = self.body.frame().await.transpose()? else { return Ok(None) };
+            if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
+                return if status.code() == Code::Ok { Ok(None) } else { Err(status) };
+            }
+            self.unread = frame.into_data().unwrap_or_default();
+        }
+
+        Ok(Some(match self.unread.len() {
+            ..=FRAME_BYTES => std::mem::take(&mut self.unread),
+            _ => self.unread.split_to(FRAME_BYTES),
+        }))
+    }
+
+    /// Returns `first` and the remaining pieces. A failure between two lines becomes the last line.
+    /// Inside a message it aborts the body, so that the client cannot take it for complete.
+    pub fn after(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+        let rest = stream::unfold(Some(self), |text| async move {
+            let mut text = text?;
+            Some(match text.next().await.transpose()? {
+                Ok(piece) => (Ok(piece), Some(text)),
+                Err(status) if text.is_stream && !text.is_partial => {
+                    (Ok(refusal::line(&status).into()), None)
+                }
+                Err(status) => (Err(status), None),
+            })
+        });
+
+        stream::iter([Ok(first)]).chain(rest)
+    }
+}

@@ -1,0 +1,87 @@
+//! Compares the transcoder with the reflection library, for every type of response.
+
+use prost::Message;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
+
+use super::*;
+use crate::gateway::frames::frame;
+
+/// Returns the next number below `bound` of a fixed sequence.
+fn pick(seed: &mut u64, bound: usize) -> usize {
+    *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    (*seed >> 33) as usize % bound
+}
+
+fn value(kind: &Kind, depth: usize, seed: &mut u64) -> Value {
+    let number = [0, 1, 2, 300, -1, i64::MIN, i64::MAX][pick(seed, 7)];
+    match kind {
+        Kind::Message(inner) => Value::Message(message(inner, depth + 1, seed)),
+        Kind::Bytes => Value::Bytes((0..=255).rev().take(pick(seed, 12).pow(2) / 2).collect()),
+        Kind::String => Value::String("a\"\n\u{1}é\\".chars().take(pick(seed, 7)).collect()),
+        Kind::Bool => Value::Bool(number > 0),
+        Kind::Enum(_) => Value::EnumNumber(number as i32),
+        Kind::Int32 => Value::I32(number as i32),
+        Kind::Int64 => Value::I64(number),
+        Kind::Uint32 => Value::U32(number as u32),
+        Kind::Uint64 => Value::U64(number as u64),
+        other => Value::default_value(other),
+    }
+}
+
+fn message(kind: &MessageDescriptor, depth: usize, seed: &mut u64) -> DynamicMessage {
+    let mut message = DynamicMessage::new(kind.clone());
+    for field in kind.fields() {
+        let count = pick(seed, 3);
+        if count == 0 || depth > 5 {
+            continue;
+        }
+
+        let mut next = |kind: Kind| value(&kind, depth, seed);
+        let value = match field.kind() {
+            // One entry, because the library writes maps in random order.
+            Kind::Message(entry) if field.is_map() => {
+                let key = next(entry.map_entry_key_field().kind()).into_map_key().unwrap();
+                Value::Map([(key, next(entry.map_entry_value_field().kind()))].into())
+            }
+            _ if field.is_list() => Value::List((0..count).map(|_| next(field.kind())).collect()),
+            kind => next(kind),
+        };
+        message.set_field(&field, value);
+    }
+    message
+}
+
+#[test]
+fn every_response_has_the_text_of_the_library_however_it_is_cut() {
+    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
+    let mut seed = 1;
+    for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+        let kind = method.output();
+        let messages: Vec<_> = (0..20).map(|_| message(&kind, 0, &mut seed).encode_to_vec()).collect();
+        let input: Vec<u8> = messages.iter().flat_map(|message| frame(message)).collect();
+        let expected: String =
+            messages.iter().map(|bytes| json::write(bytes, &kind).unwrap() + "\n").collect();
+
+        let mut transcoder = Transcoder::new(Arc::new(Schema::new(&kind)));
+        for size in [1, 7, input.len()] {
+            let mut text = Vec::new();
+            for piece in input.chunks(size) {
+                transcoder.push(piece);
+                while transcoder.write(&mut text).unwrap() {
+                    text.push(b'\n');
+                }
+            }
+            assert_eq!(String::from_utf8(text).unwrap(), expected, "{} in pieces of {size}", kind.name());
+        }
+    }
+}
+
+#[test]
+fn no_response_with_a_list_of_messages_is_converted_as_a_whole() {
+    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
+    let public = pool.all_messages().filter(|kind| kind.package_name() != "tenure.internal");
+    for kind in public.filter(|kind| kind.name().ends_with("Response")) {
+        let has_list = kind.fields().any(|field| field.is_list() && field.kind().as_message().is_some());
+        assert!(!has_list || Schema::new(&kind).shapes[0].fields.is_some(), "{}", kind.name());
+    }
+}
