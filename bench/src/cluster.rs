@@ -16,6 +16,7 @@ use crate::child::Process;
 use crate::command::{Command, Place, Template};
 use crate::failure::Failure;
 use crate::grpc::Endpoint;
+use crate::report::remark;
 use crate::status;
 use crate::stop::Stop;
 use crate::users;
@@ -170,6 +171,18 @@ impl Cluster {
             self.until(POLL, async || status::serves(&endpoint).await).await?;
         }
         Ok(())
+    }
+}
+
+/// Warns if the data directory is on an in-memory file system. Syncing is free there, so the
+/// results would not be realistic.
+pub(crate) fn warn_of_memory(dir: &Path) {
+    const TMPFS: rustix::fs::FsWord = 0x0102_1994;
+    if rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS) {
+        remark(&format!(
+            "tenure-bench: {} is in memory, where syncing is free; use --dir on a disk",
+            dir.display()
+        ));
     }
 }
 

@@ -44,6 +44,16 @@ pub(crate) struct Command {
 
 const PLACEHOLDERS: [&str; 6] = ["dir", "client", "peer", "name", "i", "cluster"];
 
+const DEFAULT_FLAGS: [&str; 7] = [
+    "--name={name}",
+    "--data-dir={dir}",
+    "--listen-client-urls={client}",
+    "--advertise-client-urls={client}",
+    "--listen-peer-urls={peer}",
+    "--initial-advertise-peer-urls={peer}",
+    "--initial-cluster={cluster}",
+];
+
 impl FromStr for Template {
     type Err = String;
 
@@ -79,6 +89,15 @@ impl Template {
     /// Returns whether clients have to use TLS.
     pub(crate) fn is_tls(&self) -> bool {
         self.words.iter().any(|word| word == "--cert-file" || word.starts_with("--cert-file="))
+    }
+
+    /// Adds etcd's flags for the member's name, directory and URLs if there is no placeholder.
+    pub(crate) fn with_default_flags(&self) -> Self {
+        let mut template = self.clone();
+        if !PLACEHOLDERS.iter().any(|name| self.text.contains(&format!("{{{name}}}"))) {
+            template.words.extend(DEFAULT_FLAGS.map(str::to_owned));
+        }
+        template
     }
 
     pub(crate) fn fill(&self, place: &Place) -> Command {

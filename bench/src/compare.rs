@@ -8,20 +8,16 @@
 //! and one is idle while the other is measured. So memory peaks belong to that workload, and no
 //! server has data of an earlier one.
 
-use std::path::Path;
-
 use clap::{Args, ValueEnum};
 
 use crate::access::TlsFlags;
-use crate::cluster::Cluster;
-use crate::command::Template;
-use crate::comparison::{Comparison, Format};
+use crate::cluster::{Cluster, warn_of_memory};
+use crate::comparison::Comparison;
 use crate::failure::Failure;
-use crate::outcome::Outcome;
 use crate::plan::{Cell, Plan};
-use crate::report::remark;
+use crate::report::{remark, summary};
+use crate::sides::{FormatFlags, SideFlags};
 use crate::stop::Stop;
-use crate::table::number;
 
 const EXAMPLES: &str = "\
 Placeholders: {dir} data directory, {client} client URL, {peer} peer URL, {name} member name, {i} member number,
@@ -39,21 +35,8 @@ Example:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Compare {
-    /// Command line of server A, the one compared with
-    #[arg(long)]
-    a: Template,
-
-    /// Command line of server B; without it A is measured alone
-    #[arg(long)]
-    b: Option<Template>,
-
-    /// Name of A [default: its program's name]
-    #[arg(long)]
-    name_a: Option<String>,
-
-    /// Name of B [default: its program's name]
-    #[arg(long)]
-    name_b: Option<String>,
+    #[command(flatten)]
+    sides: SideFlags,
 
     #[command(flatten)]
     tls: TlsFlags,
@@ -73,13 +56,8 @@ pub(crate) struct Compare {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) threads: u32,
 
-    /// Print a Markdown table
-    #[arg(long, conflicts_with = "json")]
-    markdown: bool,
-
-    /// Print one JSON object with the numbers of every round
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    pub(crate) output: FormatFlags,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -96,20 +74,10 @@ impl Sides {
 }
 
 impl Compare {
-    pub(crate) fn format(&self) -> Format {
-        match (self.json, self.markdown) {
-            (true, _) => Format::Json,
-            (_, true) => Format::Markdown,
-            _ => Format::Text,
-        }
-    }
-
     /// Runs all measurements, or until it is stopped. Also returns the reason for a non-zero exit
     /// code, if there is one.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
-        let names = self.sides().map(|(template, name)| name.unwrap_or_else(|| template.program_name()));
-        let commands = self.sides().map(|(template, _)| template.to_string());
-        let mut comparison = Comparison::new(names.collect(), commands.collect());
+        let mut comparison = self.sides.comparison();
         let mut complaint = None;
         warn_of_memory(&self.plan.dir());
         for round in 0..self.plan.rounds {
@@ -135,15 +103,10 @@ impl Compare {
         Ok((comparison, complaint))
     }
 
-    fn sides(&self) -> impl Iterator<Item = (&Template, Option<String>)> {
-        let b = self.b.as_ref().map(|b| (b, self.name_b.clone()));
-        std::iter::once((&self.a, self.name_a.clone())).chain(b)
-    }
-
     async fn start(&self, stop: &Stop) -> Result<Vec<Cluster>, Failure> {
         let starting = self.plan.starting(self.tls.read().map_err(Failure::setup)?, stop);
         let mut clusters = Vec::new();
-        for (number, (template, _)) in self.sides().enumerate() {
+        for (number, template) in self.sides.templates().enumerate() {
             let mut cluster = Cluster::start(template, &starting).await?;
             if self.auth.is_some_and(|sides| sides.has(number)) {
                 cluster.add_logins().await?;
@@ -163,11 +126,7 @@ impl Compare {
     ) -> Result<Option<String>, Failure> {
         let mut outcomes = Vec::new();
         let mut complaint = None;
-        let mut order: Vec<_> = (0..sides.len()).collect();
-        if !round.is_multiple_of(2) {
-            order.reverse();
-        }
-        for side in order {
+        for side in self.sides.order(round) {
             let outcome = self.plan.measure(cell, &mut sides[side], stop).await?;
             let name = comparison.name(side);
             if !self.plan.quiet {
@@ -176,7 +135,7 @@ impl Compare {
                     round + 1,
                     self.plan.rounds,
                     cell.label(),
-                    summary(&outcome)
+                    summary(&outcome.metrics())
                 ));
             }
             if stop.is_set() {
@@ -193,45 +152,27 @@ impl Compare {
     }
 }
 
-/// Warns if the data directory is on an in-memory file system. Syncing is free there, so the
-/// results would not be realistic.
-fn warn_of_memory(dir: &Path) {
-    const TMPFS: rustix::fs::FsWord = 0x0102_1994;
-    if rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS) {
-        remark(&format!(
-            "tenure-bench: {} is in memory, where syncing is free; use --dir on a disk",
-            dir.display()
-        ));
-    }
-}
-
-fn summary(outcome: &Outcome) -> String {
-    let metrics = outcome.metrics();
-    let parts =
-        metrics.iter().map(|metric| format!("{} {} {}", metric.name, number(metric.value), metric.unit));
-    parts.collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::flags::{Command, Flags};
+    use crate::comparison::Format;
+    use crate::flags::{Command, Comparing, Flags};
     use clap::Parser;
 
     fn compare(more: &[&str]) -> Box<Compare> {
         let base = ["tenure-bench", "compare", "--a", "etcd --data-dir {dir}", "--b", "/x/tenured {client}"];
         match Flags::try_parse_from(base.iter().chain(more)).unwrap().command {
-            Command::Compare(compare) => compare,
+            Command::Comparing(Comparing::Compare(compare)) => compare,
             _ => panic!("compare was parsed as something else"),
         }
     }
 
     #[test]
     fn the_output_is_a_table_unless_asked_otherwise() {
-        assert_eq!(compare(&[]).format(), Format::Text);
-        assert_eq!(compare(&["--markdown"]).format(), Format::Markdown);
-        assert_eq!(compare(&["--json"]).format(), Format::Json);
+        assert_eq!(compare(&[]).output.format(), Format::Text);
+        assert_eq!(compare(&["--markdown"]).output.format(), Format::Markdown);
+        assert_eq!(compare(&["--json"]).output.format(), Format::Json);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use crate::outcome::{Better, Outcome};
+use crate::outcome::{Better, Metric, Outcome};
 use crate::table::{Table, number};
 
 /// The output format of a comparison.
@@ -61,17 +61,27 @@ impl Comparison {
 
     /// Adds the outcomes of one round for one workload and number of clients, one outcome per side.
     pub(crate) fn add(&mut self, clients: usize, outcomes: &[Outcome]) {
-        let Some((a, others)) = outcomes.split_first() else { return };
-        let theirs = others.first().map(Outcome::metrics);
-        for mine in a.metrics() {
-            let other = theirs.as_ref().map(|theirs| theirs.iter().find(|other| other.name == mine.name));
+        let Some(first) = outcomes.first() else { return };
+        self.add_metrics(
+            &first.workload,
+            clients,
+            &outcomes.iter().map(Outcome::metrics).collect::<Vec<_>>(),
+        );
+    }
+
+    /// Adds the metrics of one round, one list per side.
+    pub(crate) fn add_metrics(&mut self, workload: &str, clients: usize, sides: &[Vec<Metric>]) {
+        let Some((a, others)) = sides.split_first() else { return };
+        let theirs = others.first();
+        for mine in a {
+            let other = theirs.map(|theirs| theirs.iter().find(|other| other.name == mine.name));
             // A metric that only one of two sides has cannot be compared.
             let Some(other) = other.map_or(Some(None), |other| other.map(Some)) else { continue };
             let same =
-                |row: &Row| row.workload == a.workload && row.clients == clients && row.metric == mine.name;
+                |row: &Row| row.workload == workload && row.clients == clients && row.metric == mine.name;
             let at = self.rows.iter().position(same).unwrap_or_else(|| {
                 self.rows.push(Row {
-                    workload: a.workload.clone(),
+                    workload: workload.to_owned(),
                     clients,
                     metric: mine.name,
                     unit: mine.unit,

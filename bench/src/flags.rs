@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 use crate::access::AccessFlags;
+use crate::bystander::Bystander;
 use crate::compare::Compare;
 use crate::data::Data;
 use crate::duration::duration;
@@ -36,6 +37,7 @@ Examples:
   tenure-bench lock --names 1 --clients 16
   tenure-bench login --user root:PASSWORD --clients 2000 --total 2000
   tenure-bench idle --what watchers --count 100000 --server-pid $(pidof etcd)
+  tenure-bench bystander --a etcd --b tenured --jobs list,delete-prefix
   tenure-bench compare --help";
 
 /// Drives an etcd v3 endpoint and reports throughput, latency, and what both cost the server.
@@ -74,8 +76,17 @@ pub(crate) enum Command {
     Load(Single<load::Load>),
     /// Log in as many users, whose passwords are slow to compare
     Login(Single<login::Login>),
+    #[command(flatten)]
+    Comparing(Comparing),
+}
+
+/// Commands that start their own servers.
+#[derive(Subcommand)]
+pub(crate) enum Comparing {
     /// Start two servers and run workloads on both in turn
     Compare(Box<Compare>),
+    /// Start one or two servers and measure how heavy jobs affect other clients
+    Bystander(Box<Bystander>),
 }
 
 /// One workload on a server that already runs.
@@ -174,9 +185,9 @@ impl Common {
 }
 
 impl Command {
-    /// Splits a single workload's flags into the common ones and its own. Returns `compare` as the
-    /// error.
-    pub(crate) fn into_single(self) -> Result<(Common, Workload), Box<Compare>> {
+    /// Splits a single workload's flags into the common ones and its own. Returns other commands as
+    /// the error.
+    pub(crate) fn into_single(self) -> Result<(Common, Workload), Comparing> {
         Ok(match self {
             Self::Put(single) => (single.common, Workload::Put(single.workload)),
             Self::Range(single) => (single.common, Workload::Range(single.workload)),
@@ -191,7 +202,7 @@ impl Command {
             Self::Idle(single) => (single.common, Workload::Idle(single.workload)),
             Self::Load(single) => (single.common, Workload::Load(single.workload)),
             Self::Login(single) => (single.common, Workload::Login(single.workload)),
-            Self::Compare(compare) => return Err(compare),
+            Self::Comparing(command) => return Err(command),
         })
     }
 }

@@ -162,7 +162,7 @@ impl Method {
         while let Some(chunk) = body.data().await {
             let chunk = chunk.map_err(from_h2)?;
             body.flow_control().release_capacity(chunk.len()).map_err(from_h2)?;
-            answer = if answer.is_empty() { chunk } else { Bytes::from([answer, chunk].concat()) };
+            answer = if answer.is_empty() { chunk } else { append(answer, &chunk) };
         }
         let trailers = body.trailers().await.map_err(from_h2)?.unwrap_or_default();
         status_of(&trailers).unwrap_or_else(|| Err(Failure::malformed("an answer without grpc-status")))?;
@@ -178,6 +178,13 @@ impl Method {
     pub(crate) async fn open(&mut self) -> Result<(Outgoing, Incoming), Failure> {
         let (response, body) = self.start().await?;
         Ok((Outgoing { body }, Incoming { source: Source::Opening(response), unread: BytesMut::new() }))
+    }
+
+    /// Sends a single request, and returns the stream of its responses.
+    pub(crate) async fn send(&mut self, message: &impl Message) -> Result<Incoming, Failure> {
+        let (mut outgoing, incoming) = self.open().await?;
+        outgoing.body.send_data(frame(message), true).map_err(from_h2)?;
+        Ok(incoming)
     }
 
     async fn start(&mut self) -> Result<(ResponseFuture, SendStream<Bytes>), Failure> {
@@ -217,6 +224,22 @@ impl Incoming {
             if let Some(message) = take_message(&mut self.unread)? {
                 return Ok(Some(message));
             }
+            let Some(chunk) = self.next_chunk().await? else { return Ok(None) };
+            self.unread.extend_from_slice(&chunk);
+        }
+    }
+
+    /// Reads the stream to its end without keeping it. Returns the number of bytes read.
+    pub(crate) async fn discard(mut self) -> Result<u64, Failure> {
+        let mut bytes = 0;
+        while let Some(chunk) = self.next_chunk().await? {
+            bytes += chunk.len() as u64;
+        }
+        Ok(bytes)
+    }
+
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
+        loop {
             match &mut self.source {
                 Source::Opening(response) => {
                     let (head, body) = response.await.map_err(from_h2)?.into_parts();
@@ -229,7 +252,7 @@ impl Incoming {
                     Some(chunk) => {
                         let chunk = chunk.map_err(from_h2)?;
                         body.flow_control().release_capacity(chunk.len()).map_err(from_h2)?;
-                        self.unread.extend_from_slice(&chunk);
+                        return Ok(Some(chunk));
                     }
                     None => {
                         let trailers = body.trailers().await.map_err(from_h2)?.unwrap_or_default();
@@ -244,6 +267,13 @@ impl Incoming {
 /// Decodes a response. A response that cannot be decoded counts as a server error.
 pub(crate) fn decode<M: Message + Default>(answer: Bytes) -> Result<M, Failure> {
     M::decode(answer).map_err(|e| Failure::malformed(format!("undecodable answer: {e}")))
+}
+
+/// Appends in place if `bytes` is the only handle to its buffer, so that repeated calls take linear time.
+fn append(bytes: Bytes, chunk: &[u8]) -> Bytes {
+    let mut buffer = BytesMut::from(bytes);
+    buffer.extend_from_slice(chunk);
+    buffer.freeze()
 }
 
 fn frame(message: &impl Message) -> Bytes {

@@ -10,18 +10,19 @@
 //! span          elapsed time and CPU time            failover     kills the leader, measures the time without a response
 //! tally         latency and error counts             probe        calls at a fixed rate, longest gap between responses
 //! outcome       results of one workload              catch_up     a follower misses many writes and returns
-//!                                                    cluster      the servers of one side
-//!                                                    status       leader, and end of the log
+//! bystander/    heavy jobs and other clients         cluster      the servers of one side
+//! sides         flags for servers A and B            status       leader, and end of the log
 //!                                                    command      a server's command line and its placeholders
 //!                                                    child        child processes, and their guaranteed end
 //! report table  output formats                       access       TLS and the login
 //!                                                    users        authentication of the servers of a comparison
-//!                                                    grpc failure data process progress stop: interfaces to the outside
+//!                                                    grpc failure data process progress runtime stop: interfaces to the outside
 //! ```
 //!
 //! Exit codes: 0 measured; 1 errors, no operations, or a broken guarantee; 2 could not be run.
 
 mod access;
+mod bystander;
 mod catch_up;
 mod child;
 mod cluster;
@@ -43,7 +44,9 @@ mod progress;
 mod report;
 mod restart;
 mod run;
+mod runtime;
 mod session;
+mod sides;
 mod span;
 mod status;
 mod stop;
@@ -55,11 +58,11 @@ mod workload;
 use std::process::ExitCode;
 
 use clap::Parser;
-use tokio::runtime::{Builder, Runtime};
 
-use crate::compare::Compare;
+use crate::comparison::{Comparison, Format};
 use crate::failure::Failure;
-use crate::flags::{Common, Flags};
+use crate::flags::{Common, Comparing, Flags};
+use crate::runtime::runtime;
 use crate::stop::Stop;
 use crate::workload::Workload;
 
@@ -75,7 +78,10 @@ fn main() -> ExitCode {
         Ok((common, workload)) => {
             runtime(common.threads).and_then(|rt| rt.block_on(single(&common, &workload)))
         }
-        Err(compare) => runtime(compare.threads).and_then(|rt| rt.block_on(both(&compare))),
+        Err(Comparing::Compare(command)) => runtime(command.threads)
+            .and_then(|rt| rt.block_on(both(async |stop| command.run(stop).await, command.output.format()))),
+        Err(Comparing::Bystander(command)) => runtime(1)
+            .and_then(|rt| rt.block_on(both(async |stop| command.run(stop).await, command.output.format()))),
     };
     let complaint = match done {
         Ok(None) => return ExitCode::SUCCESS,
@@ -86,16 +92,6 @@ fn main() -> ExitCode {
     ExitCode::from(complaint.0)
 }
 
-/// Creates the runtime. The default is one thread: with few cores, passing requests between threads
-/// costs more than it gains.
-fn runtime(threads: u32) -> Result<Runtime, Failure> {
-    let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
-    if threads > 1 {
-        builder.worker_threads(threads as usize);
-    }
-    builder.enable_all().build().map_err(|e| Failure::setup(format!("start the runtime: {e}")))
-}
-
 async fn single(common: &Common, workload: &Workload) -> Result<Option<String>, Failure> {
     let stop = Stop::on_signals().map_err(|e| Failure::setup(format!("listen for signals: {e}")))?;
     let session = common.session(stop).map_err(Failure::setup)?;
@@ -104,9 +100,12 @@ async fn single(common: &Common, workload: &Workload) -> Result<Option<String>, 
     Ok(outcome.complaint(common.max_error_share))
 }
 
-async fn both(compare: &Compare) -> Result<Option<String>, Failure> {
+async fn both(
+    run: impl AsyncFnOnce(Stop) -> Result<(Comparison, Option<String>), Failure>,
+    format: Format,
+) -> Result<Option<String>, Failure> {
     let stop = Stop::on_signals().map_err(|e| Failure::setup(format!("listen for signals: {e}")))?;
-    let (comparison, complaint) = compare.run(stop).await?;
-    report::print(&comparison.show(compare.format()));
+    let (comparison, complaint) = run(stop).await?;
+    report::print(&comparison.show(format));
     Ok(complaint)
 }

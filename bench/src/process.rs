@@ -52,6 +52,13 @@ impl Sample {
     }
 }
 
+/// Returns the resident memory of a process without mapped files, which the kernel can reclaim.
+pub(crate) fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    status_bytes(&status, "RssAnon:")
+        .ok_or_else(|| Failure::setup(format!("server process {pid} has exited")))
+}
+
 /// The CPU time of each thread of some processes.
 #[derive(Debug, Default)]
 pub(crate) struct ThreadTimes(BTreeMap<String, Duration>);

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::outcome::{MIB, Outcome};
+use crate::outcome::{MIB, Metric, Outcome};
 use crate::table::{Table, number};
 use crate::tally::Errors;
 
@@ -20,6 +20,14 @@ pub(crate) fn print(text: &str) {
 /// Writes a message to standard error, so that standard output contains only results.
 pub(crate) fn remark(text: &str) {
     writeln!(std::io::stderr().lock(), "{text}").ok();
+}
+
+/// Returns the metrics on one line.
+pub(crate) fn summary(metrics: &[Metric]) -> String {
+    let part = |metric: &Metric| {
+        format!("{} {} {}", metric.name, number(metric.value), metric.unit).trim_end().to_owned()
+    };
+    metrics.iter().map(part).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the table of one outcome.

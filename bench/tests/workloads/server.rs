@@ -38,6 +38,8 @@ pub struct Faults {
     pub forget_leases: bool,
     /// Ends renewed leases after half their TTL.
     pub hasty: bool,
+    /// Reports a new Raft term after every change.
+    pub raise_term: bool,
 }
 
 /// The server. Clones share its state.
@@ -48,7 +50,7 @@ pub struct Server {
 
 #[derive(Default)]
 pub struct State {
-    faults: Faults,
+    pub faults: Faults,
     revision: i64,
     keys: BTreeMap<Bytes, KeyValue>,
     watchers: Vec<Watcher>,
@@ -360,12 +362,11 @@ impl Maintenance for Server {
     type SnapshotStream = Answers<SnapshotResponse>;
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let (entries, member_id) = {
-            let state = self.state();
-            (state.entries, state.member + 1)
-        };
-        let header = Some(ResponseHeader { member_id, ..Default::default() });
-        Ok(Response::new(StatusResponse { header, leader: 1, raft_index: entries, ..Default::default() }))
+        let state = self.state();
+        let header = Some(ResponseHeader { member_id: state.member + 1, ..Default::default() });
+        let raft_index = state.entries;
+        let raft_term = if state.faults.raise_term { raft_index } else { 0 };
+        Ok(Response::new(StatusResponse { header, leader: 1, raft_index, raft_term, ..Default::default() }))
     }
 
     async fn alarm(&self, _: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {

@@ -3,6 +3,7 @@
 //! code.
 #![allow(clippy::unwrap_used)]
 
+mod bystander;
 mod server;
 
 use std::process::{Output, Stdio};
@@ -15,6 +16,7 @@ use tokio::process::Command;
 
 const SERVE_AT: &str = "TENURE_BENCH_TEST_SERVE_AT";
 const SERVE_AS: &str = "TENURE_BENCH_TEST_SERVE_AS";
+const SERVE_UNSTABLE: &str = "TENURE_BENCH_TEST_SERVE_UNSTABLE";
 
 fn bench(arguments: &str, address: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure-bench"));
@@ -169,6 +171,9 @@ async fn serve(url: &str) {
     let listener = TcpListener::bind(url.strip_prefix("http://").unwrap()).await.unwrap();
     let server = Server::default();
     server.state().member = std::env::var(SERVE_AS).unwrap().parse().unwrap();
+    if std::env::var_os(SERVE_UNSTABLE).is_some() {
+        server.state().faults = Faults { forget_leases: true, raise_term: true, ..Faults::default() };
+    }
     server.serve(listener).await;
 }
 

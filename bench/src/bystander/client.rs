@@ -1,0 +1,156 @@
+//! The bystanders: one client per member that renews a lease and writes a key. They share no thread
+//! and no connection with the job, so that the load generator cannot delay them.
+
+use std::cell::Cell;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use futures::future::{join, join_all, try_join_all};
+use tenure_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest};
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+use super::driver::grant;
+use crate::failure::Failure;
+use crate::grpc::{Connection, Endpoint, decode};
+use crate::paths::{LEASE_KEEP_ALIVE, PUT};
+use crate::runtime::runtime;
+
+/// Pause between a response and the next request.
+const PAUSE: Duration = Duration::from_millis(10);
+const START_LIMIT: Duration = Duration::from_secs(60);
+
+/// Worst results of all bystanders.
+#[derive(Default)]
+pub(super) struct Observations {
+    pub(super) longest_renewal: Cell<Duration>,
+    pub(super) longest_put: Cell<Duration>,
+    pub(super) is_lease_lost: Cell<bool>,
+}
+
+/// Handle to the bystanders' thread. Dropping it ends the thread.
+pub(super) struct Clients {
+    finishing: watch::Sender<bool>,
+    cancel: oneshot::Sender<()>,
+    thread: JoinHandle<Observations>,
+}
+
+impl Clients {
+    /// Returns once every bystander has a lease of `ttl` seconds.
+    pub(super) async fn start(endpoints: Vec<Endpoint>, ttl: i64) -> Result<Self, Failure> {
+        let runtime = runtime(1)?;
+        let (finishing, is_finishing) = watch::channel(false);
+        let (cancel, cancelled) = oneshot::channel();
+        let (report_start, started) = oneshot::channel();
+
+        let thread = std::thread::spawn(move || {
+            let observations = Observations::default();
+            let work = async {
+                let connecting =
+                    endpoints.iter().map(|endpoint| Client::connect(endpoint, ttl, &is_finishing));
+                let clients = try_join_all(connecting).await;
+                report_start.send(clients.as_ref().map(|_| ()).map_err(Failure::clone)).ok();
+                join_all(clients.iter().flatten().map(|client| client.run(&observations))).await;
+            };
+            runtime.block_on(async {
+                tokio::select! {
+                    () = work => {}
+                    _ = cancelled => {}
+                }
+            });
+            observations
+        });
+
+        let late = |_| Failure::unanswered(format!("the bystanders got no lease within {START_LIMIT:?}"));
+        let started = tokio::time::timeout(START_LIMIT, started).await.map_err(late)?;
+        started.expect("the thread reports its start")?;
+        Ok(Self { finishing, cancel, thread })
+    }
+
+    /// Waits for one more renewal and put of each bystander, which shows whether its lease survived.
+    pub(super) async fn finish(&self) {
+        self.finishing.send_replace(true);
+        self.finishing.closed().await;
+    }
+
+    /// Ends the thread at once. Requests in flight count with the time that they have waited so far.
+    pub(super) fn stop(self) -> Observations {
+        drop(self.cancel);
+        self.thread.join().expect("the thread does not panic")
+    }
+}
+
+struct Client<'a> {
+    endpoint: &'a Endpoint,
+    connection: Connection,
+    lease: i64,
+    is_finishing: &'a watch::Receiver<bool>,
+}
+
+impl<'a> Client<'a> {
+    async fn connect(
+        endpoint: &'a Endpoint,
+        ttl: i64,
+        is_finishing: &'a watch::Receiver<bool>,
+    ) -> Result<Self, Failure> {
+        let connection = Connection::open(endpoint).await?;
+        let lease = grant(&connection, 0, ttl).await?;
+        Ok(Self { endpoint, connection, lease, is_finishing })
+    }
+
+    async fn run(&self, observations: &Observations) {
+        let renewals = self.repeat(&observations.longest_renewal, async |connection| {
+            let request = LeaseKeepAliveRequest { id: self.lease };
+            let mut responses = connection.method(LEASE_KEEP_ALIVE).send(&request).await?;
+            let response = responses.next().await?.ok_or_else(|| Failure::wrong("the stream has ended"))?;
+            if decode::<LeaseKeepAliveResponse>(response)?.ttl <= 0 {
+                observations.is_lease_lost.set(true);
+            }
+
+            // Dropping an open stream resets it, and servers limit the rate of resets.
+            responses.discard().await.map(drop)
+        });
+
+        let put = PutRequest { key: "bystander".into(), value: "x".into(), ..Default::default() };
+        let puts = self.repeat(&observations.longest_put, async |connection| {
+            connection.method(PUT).call(&put).await.map(drop)
+        });
+        join(renewals, puts).await;
+    }
+
+    /// Repeats a request, and records the longest time from a first attempt to a success.
+    async fn repeat(
+        &self,
+        longest: &Cell<Duration>,
+        request: impl AsyncFn(&Connection) -> Result<(), Failure>,
+    ) {
+        let mut connection = self.connection.clone();
+        let mut is_last = false;
+        while !is_last {
+            is_last = *self.is_finishing.borrow();
+
+            let timer = Timer { started: Instant::now(), longest };
+            while let Err(failure) = request(&connection).await {
+                sleep(PAUSE).await;
+                if failure.is_disconnected() {
+                    connection = Connection::open(self.endpoint).await.unwrap_or(connection);
+                }
+            }
+            drop(timer);
+
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Records a wait when it is dropped, so that a cancelled wait counts too.
+struct Timer<'a> {
+    started: Instant,
+    longest: &'a Cell<Duration>,
+}
+
+impl Drop for Timer<'_> {
+    fn drop(&mut self) {
+        self.longest.update(|longest| longest.max(self.started.elapsed()));
+    }
+}

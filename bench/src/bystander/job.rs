@@ -1,0 +1,162 @@
+//! The list of jobs, with the data that each one needs and the requests that it sends.
+
+use clap::ValueEnum;
+use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use tenure_proto::etcdserverpb::{
+    DefragmentRequest, DeleteRangeRequest, HashKvRequest, RangeRequest, SnapshotRequest,
+};
+
+use super::driver::{Driver, KEY_BYTES, LARGE_VALUE_BYTES, VALUE_BYTES, check_count};
+use super::{reads, writes};
+use crate::failure::Failure;
+use crate::paths::{DELETE_RANGE, RANGE};
+
+const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
+const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
+const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+
+/// A heavy job. The read-only ones come first, up to `StalledReaders`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum Job {
+    /// Do nothing, as a baseline
+    Idle,
+    /// Count all keys
+    Count,
+    /// Compare the version of all keys in a transaction
+    RangeCompare,
+    /// Hash the history
+    Hash,
+    /// Read all keys in pages of 500, at one revision
+    Pages,
+    /// Download a snapshot
+    Snapshot,
+    /// Read all keys without their values
+    KeysOnly,
+    /// Watch all keys from the first revision
+    WatchHistory,
+    /// Read all keys in one request
+    List,
+    /// Read all keys, the most recently modified first
+    ListSorted,
+    /// Read all keys through the HTTP gateway
+    ListJson,
+    /// Read a tenth of the keys with each of 60 clients
+    ListStorm,
+    /// Request a tenth of the keys with 20 clients that stop reading, then with one that reads
+    StalledReaders,
+    /// Write one key and read all keys in one transaction
+    TxnList,
+    /// Delete all keys in one request
+    DeletePrefix,
+    /// Delete all keys and return their values
+    DeletePrevKv,
+    /// Delete all keys while a client watches them
+    DeleteWatched,
+    /// Revoke a lease to which all keys are attached
+    Revoke,
+    /// Let --leases leases with one key each expire within a second
+    MassExpiry,
+    /// List --leases leases
+    LeaseList,
+    /// Compact one old version of each key
+    Compact,
+    /// Defragment the leader after such a compaction
+    Defragment,
+    /// Write one value of 1 MiB per 300 keys
+    LargeValues,
+    /// Write each key with a small value, 4096 at a time
+    PutFlood,
+}
+
+impl Job {
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
+    }
+
+    /// Returns whether the job runs on the plain set of keys and leaves it unchanged.
+    pub(super) fn is_read_only(self) -> bool {
+        self <= Self::StalledReaders
+    }
+
+    /// Returns the number of concurrent requests.
+    pub(super) fn clients(self) -> usize {
+        match self {
+            Self::StalledReaders => 20,
+            Self::LargeValues => 32,
+            Self::ListStorm => 60,
+            Self::PutFlood => 4096,
+            _ => 1,
+        }
+    }
+
+    /// Loads the job's data into an empty cluster.
+    pub(super) async fn prepare(self, driver: &Driver<'_>) -> Result<(), Failure> {
+        match self {
+            Self::LargeValues | Self::PutFlood => Ok(()),
+            Self::Revoke => writes::load_with_lease(driver).await,
+            Self::MassExpiry => writes::load_expiring_leases(driver).await,
+            Self::LeaseList => writes::load_leases(driver).await,
+            Self::Compact => writes::load_twice(driver).await,
+            Self::Defragment => {
+                writes::load_twice(driver).await?;
+                writes::compact(driver).await
+            }
+            _ => writes::load(driver, 0).await,
+        }
+    }
+
+    pub(super) async fn run(self, driver: &Driver<'_>) -> Result<(), Failure> {
+        let keys = driver.settings.keys;
+        let all = driver.range();
+
+        match self {
+            Self::Idle => {
+                tokio::time::sleep(driver.settings.hold).await;
+                Ok(())
+            }
+            Self::Count => check_count("keys", keys, reads::count(driver).await?),
+            Self::RangeCompare => reads::range_compare(driver).await,
+            Self::Hash => driver.call(HASH_KV, &HashKvRequest::default()).await,
+            Self::Pages => reads::pages(driver).await,
+            Self::Snapshot => driver.download(SNAPSHOT, &SnapshotRequest::default(), 1).await,
+            Self::KeysOnly => {
+                driver.download(RANGE, &RangeRequest { keys_only: true, ..all }, keys * KEY_BYTES).await
+            }
+            Self::WatchHistory => reads::Watch::open(driver, 1).await?.receive_all(driver).await,
+            Self::List => driver.download(RANGE, &all, keys * VALUE_BYTES).await,
+            Self::ListSorted => {
+                let sorted = RangeRequest {
+                    sort_order: SortOrder::Descend.into(),
+                    sort_target: SortTarget::Mod.into(),
+                    ..all
+                };
+                driver.download(RANGE, &sorted, keys * VALUE_BYTES).await
+            }
+            Self::ListJson => reads::list_json(driver).await,
+            Self::ListStorm => reads::list_storm(driver, self.clients()).await,
+            Self::StalledReaders => reads::stalled_readers(driver, self.clients()).await,
+            Self::TxnList => writes::txn_list(driver).await,
+            Self::DeletePrefix => writes::delete_all(driver).await,
+            Self::DeletePrevKv => {
+                let delete = DeleteRangeRequest { key: all.key, range_end: all.range_end, prev_kv: true };
+                driver.download(DELETE_RANGE, &delete, keys * VALUE_BYTES).await
+            }
+            Self::DeleteWatched => {
+                let watch = reads::Watch::open(driver, 0).await?;
+                tokio::try_join!(writes::delete_all(driver), watch.receive_all(driver)).map(drop)
+            }
+            Self::Revoke => {
+                writes::revoke(driver).await?;
+                check_count("keys", 0, reads::count(driver).await?)
+            }
+            Self::MassExpiry => reads::wait_until_empty(driver).await,
+            Self::LeaseList => reads::list_leases(driver).await,
+            Self::Compact => writes::compact(driver).await,
+            Self::Defragment => driver.call(DEFRAGMENT, &DefragmentRequest::default()).await,
+            Self::LargeValues => {
+                writes::put_each(driver, self.clients(), keys.div_ceil(300), LARGE_VALUE_BYTES).await
+            }
+            Self::PutFlood => writes::put_each(driver, self.clients(), keys, 16).await,
+        }
+    }
+}

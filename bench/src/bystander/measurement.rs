@@ -1,0 +1,171 @@
+//! Runs one job on one cluster, and observes the bystanders, the members' memory and the Raft term.
+
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+use rustix::process::Signal;
+use tokio::time::{sleep, timeout};
+
+use super::client::{Clients, Observations};
+use super::driver::{Driver, Settings};
+use super::job::Job;
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::outcome::{MIB, Metric};
+use crate::process::anonymous_bytes;
+use crate::status;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Measurement {
+    pub(super) metrics: Vec<Metric>,
+    /// Reasons for a non-zero exit code.
+    pub(super) problems: Vec<String>,
+    /// All members still respond, and none was killed.
+    pub(super) is_cluster_usable: bool,
+}
+
+/// Prepares the job, unless the cluster `is_loaded` already, and measures it.
+pub(super) async fn measure(
+    job: Job,
+    cluster: &Cluster,
+    is_loaded: bool,
+    settings: &Settings,
+) -> Measurement {
+    let mut measurement = Measurement::default();
+    match measurement.run(job, cluster, is_loaded, settings).await {
+        Ok(()) => measurement.is_cluster_usable = true,
+        Err(failure) => measurement.problems.push(failure.message),
+    }
+    measurement
+}
+
+impl Measurement {
+    async fn run(
+        &mut self,
+        job: Job,
+        cluster: &Cluster,
+        is_loaded: bool,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        let driver = Driver::new(cluster.endpoints(), settings).await?;
+        if !is_loaded {
+            let prepared = Watchdog::new(cluster, settings)?.supervise(job.prepare(&driver)).await;
+            prepared
+                .flatten()
+                .map_err(|failure| Failure::setup(format!("load the data: {}", failure.message)))?;
+            sleep(settings.settle).await;
+        }
+
+        let first_term = highest_term(cluster).await?;
+        let mut watchdog = Watchdog::new(cluster, settings)?;
+        let clients = Clients::start(cluster.endpoints(), settings.ttl).await?;
+        let observed_job = async {
+            let started = Instant::now();
+            let result = job.run(&driver).await;
+            self.add_job(result, started.elapsed(), driver.received_bytes());
+
+            // Servers may do a part of the work after they have responded.
+            sleep(settings.settle).await;
+            clients.finish().await;
+        };
+        let supervised = watchdog.supervise(observed_job).await;
+        self.add_observations(&clients.stop());
+        self.metrics.extend(watchdog.metrics());
+        supervised?;
+
+        let elections = highest_term(cluster).await?.saturating_sub(first_term);
+        self.metrics.push(Metric::lower("elections", "", elections as f64));
+        if elections > 0 {
+            self.problems.push(format!("the Raft term rose by {elections}"));
+        }
+        Ok(())
+    }
+
+    fn add_job(&mut self, result: Result<(), Failure>, time: Duration, received_bytes: u64) {
+        if let Err(failure) = result {
+            self.problems.push(format!("the job failed after {time:.1?}: {failure}"));
+            return;
+        }
+
+        self.metrics.push(Metric::lower("job time", "ms", time.as_secs_f64() * 1e3));
+        if received_bytes > 0 {
+            self.metrics.push(Metric::neither("received", "MiB", received_bytes as f64 / MIB));
+        }
+    }
+
+    fn add_observations(&mut self, observations: &Observations) {
+        let is_lease_lost = observations.is_lease_lost.get();
+        self.metrics.extend([
+            Metric::lower("longest renewal", "ms", observations.longest_renewal.get().as_secs_f64() * 1e3),
+            Metric::lower("longest put", "ms", observations.longest_put.get().as_secs_f64() * 1e3),
+            Metric::lower("lease lost", "", f64::from(is_lease_lost)),
+        ]);
+        if is_lease_lost {
+            self.problems.push("a bystander lost its lease".to_owned());
+        }
+    }
+}
+
+async fn highest_term(cluster: &Cluster) -> Result<u64, Failure> {
+    let statuses = try_join_all(cluster.endpoints().iter().map(status::of)).await?;
+    Ok(statuses.iter().map(|status| status.raft_term).max().unwrap_or_default())
+}
+
+/// Samples the members' memory, and enforces the limits for memory and time.
+struct Watchdog<'a> {
+    cluster: &'a Cluster,
+    settings: &'a Settings,
+    /// Memory of each member when the watchdog was created.
+    initial_bytes: Vec<u64>,
+    peak_bytes: u64,
+    added_bytes: u64,
+}
+
+impl<'a> Watchdog<'a> {
+    fn new(cluster: &'a Cluster, settings: &'a Settings) -> Result<Self, Failure> {
+        let initial_bytes =
+            cluster.process_ids().into_iter().map(anonymous_bytes).collect::<Result<_, _>>()?;
+        Ok(Self { cluster, settings, initial_bytes, peak_bytes: 0, added_bytes: 0 })
+    }
+
+    /// Runs `work`. Cancels it if a limit is exceeded or a member exits.
+    async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        let limit = self.settings.time_limit;
+        let started = Instant::now();
+        let mut work = std::pin::pin!(work);
+
+        while started.elapsed() < limit {
+            self.sample()?;
+            if let Ok(output) = timeout(SAMPLE_INTERVAL, &mut work).await {
+                return Ok(output);
+            }
+        }
+        Err(Failure::unanswered(format!("not finished within {limit:?} (--time-limit)")))
+    }
+
+    fn sample(&mut self) -> Result<(), Failure> {
+        for (member, pid) in self.cluster.process_ids().into_iter().enumerate() {
+            let bytes = anonymous_bytes(pid)?;
+            self.peak_bytes = self.peak_bytes.max(bytes);
+            self.added_bytes = self.added_bytes.max(bytes.saturating_sub(self.initial_bytes[member]));
+
+            let cap = self.settings.memory_cap;
+            if bytes > cap {
+                self.cluster.signal(member, Signal::KILL);
+                return Err(Failure::setup(format!(
+                    "member {member} was killed: it used {bytes} bytes, and --memory-cap is {cap}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn metrics(&self) -> [Metric; 2] {
+        [
+            Metric::lower("added memory", "MiB", self.added_bytes as f64 / MIB),
+            Metric::lower("peak memory", "MiB", self.peak_bytes as f64 / MIB),
+        ]
+    }
+}

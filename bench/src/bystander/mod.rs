@@ -1,0 +1,155 @@
+//! The command `bystander`, which measures how one heavy job affects the other clients of a cluster.
+//!
+//! As in `compare`, each job runs on A and B directly after each other, with B first in every second
+//! round. A cluster is stopped as soon as its job is done, unless read-only jobs share it.
+
+mod client;
+mod driver;
+mod job;
+mod measurement;
+mod reads;
+mod writes;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+use self::driver::Settings;
+use self::job::Job;
+use self::measurement::{Measurement, measure};
+use crate::cluster::{Cluster, Starting, warn_of_memory};
+use crate::command::Template;
+use crate::comparison::Comparison;
+use crate::failure::Failure;
+use crate::report::{remark, summary};
+use crate::sides::{FormatFlags, SideFlags};
+use crate::stop::Stop;
+
+const READY_LIMIT: Duration = Duration::from_secs(60);
+
+const EXAMPLES: &str = "\
+A command without placeholders gets etcd's flags for its name, data directory and URLs.
+See `tenure-bench compare --help` for the placeholders.
+
+Examples:
+  tenure-bench bystander --a etcd --b tenured --members 3 --share
+  tenure-bench bystander --a 'tenured --quota-backend-bytes 8000000000' --keys 3000000 --jobs list,pages";
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Bystander {
+    #[command(flatten)]
+    sides: SideFlags,
+
+    /// Jobs to run [default: all]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    jobs: Vec<Job>,
+
+    /// Members of each cluster
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9))]
+    members: u8,
+
+    /// Repetitions of all jobs
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+
+    /// Run consecutive read-only jobs on the same cluster; faster, but understates added memory
+    #[arg(long)]
+    share: bool,
+
+    #[command(flatten)]
+    settings: Settings,
+
+    /// Directory for the data [default: the system's temporary directory]
+    #[arg(long)]
+    dir: Option<PathBuf>,
+
+    /// No progress on standard error
+    #[arg(long)]
+    quiet: bool,
+
+    #[command(flatten)]
+    pub(crate) output: FormatFlags,
+}
+
+/// One of the compared servers.
+struct Side {
+    template: Template,
+    /// Loaded cluster that the previous job has left unchanged.
+    shared: Option<Cluster>,
+}
+
+impl Bystander {
+    /// Runs all jobs, or until it is stopped. Also returns the reason for a non-zero exit code, if
+    /// there is one.
+    pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
+        if self.sides.templates().any(Template::is_tls) {
+            return Err(Failure::setup("bystander does not support TLS; remove --cert-file"));
+        }
+
+        let dir = self.dir.clone().unwrap_or_else(std::env::temp_dir);
+        warn_of_memory(&dir);
+        let members = usize::from(self.members);
+        let starting = Starting { members, dir, ready_limit: READY_LIMIT, tls: None, stop };
+
+        let mut comparison = self.sides.comparison();
+        let complaint = tokio::select! {
+            result = self.run_rounds(&starting, &mut comparison) => match result {
+                Ok(0) => None,
+                Ok(count) => Some(format!("problems found: {count}")),
+                Err(failure) => Some(failure.to_string()),
+            },
+            () = starting.stop.wait() => Some("stopped early".to_owned()),
+        };
+        Ok((comparison, complaint))
+    }
+
+    /// Returns the number of problems that it has reported. Fails if a server does not start.
+    async fn run_rounds(&self, starting: &Starting, comparison: &mut Comparison) -> Result<usize, Failure> {
+        let jobs = if self.jobs.is_empty() { Job::value_variants() } else { &self.jobs };
+        let templates = self.sides.templates().map(Template::with_default_flags);
+        let mut sides: Vec<_> = templates.map(|template| Side { template, shared: None }).collect();
+        let mut problem_count = 0;
+
+        for round in 0..self.rounds {
+            for &job in jobs {
+                if !job.is_read_only() {
+                    sides.iter_mut().for_each(|side| side.shared = None);
+                }
+
+                let mut metrics = vec![Vec::new(); sides.len()];
+                for index in self.sides.order(round) {
+                    let measurement = self.run_job(job, &mut sides[index], starting).await?;
+
+                    let label = format!("{} on {}", job.name(), comparison.name(index));
+                    if !self.quiet {
+                        let summary = summary(&measurement.metrics);
+                        remark(&format!("round {}/{}  {label}: {summary}", round + 1, self.rounds));
+                    }
+                    for problem in &measurement.problems {
+                        remark(&format!("tenure-bench: {label}: {problem}"));
+                    }
+                    problem_count += measurement.problems.len();
+                    metrics[index] = measurement.metrics;
+                }
+                comparison.add_metrics(&job.name(), job.clients(), &metrics);
+            }
+        }
+        Ok(problem_count)
+    }
+
+    async fn run_job(&self, job: Job, side: &mut Side, starting: &Starting) -> Result<Measurement, Failure> {
+        let is_loaded = side.shared.is_some();
+        let cluster = match side.shared.take() {
+            Some(cluster) => cluster,
+            None => Cluster::start(&side.template, starting).await?,
+        };
+
+        let measurement = measure(job, &cluster, is_loaded, &self.settings).await;
+        if self.share && job.is_read_only() && measurement.is_cluster_usable {
+            side.shared = Some(cluster);
+        }
+        Ok(measurement)
+    }
+}

@@ -1,0 +1,15 @@
+//! The load generator's async runtime.
+
+use tokio::runtime::{Builder, Runtime};
+
+use crate::failure::Failure;
+
+/// Creates the runtime. The default is one thread: with few cores, passing requests between threads
+/// costs more than it gains.
+pub(crate) fn runtime(threads: u32) -> Result<Runtime, Failure> {
+    let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
+    if threads > 1 {
+        builder.worker_threads(threads as usize);
+    }
+    builder.enable_all().build().map_err(|e| Failure::setup(format!("start the runtime: {e}")))
+}

@@ -1,0 +1,76 @@
+//! Tests the command `bystander` against `tenured`, and against a faulty mock server.
+
+use serde_json::Value;
+use tenure_harness::Launch;
+
+use crate::{SERVE_UNSTABLE, bench, read, server_command, values};
+
+/// Small jobs, and a TTL that outlasts any pause of a busy machine.
+const FLAGS: &str = "--keys 650 --leases 20 --expire-after 1s --hold 10ms --settle 0s --ttl 600 --json";
+
+async fn run(flags: &str, servers: &[&str]) -> (i32, Value, String) {
+    let mut command = bench(&format!("bystander {FLAGS} {flags}"), "");
+    for (flag, server) in ["--a", "--b"].into_iter().zip(servers) {
+        command.args([flag, server]);
+    }
+    read(command.output().await.unwrap())
+}
+
+fn tenured() -> String {
+    format!("'{}'", Launch::program_under_test().display())
+}
+
+#[tokio::test]
+async fn every_job_completes_and_is_measured() {
+    let (code, report, stderr) = run("--share", &[&tenured()]).await;
+    assert_eq!(code, 0, "{stderr}");
+
+    let rows = report["rows"].as_array().unwrap();
+    for metric in ["job time", "longest renewal", "longest put", "peak memory"] {
+        let measured = rows.iter().filter(|row| row["metric"] == metric && row["a"][0].as_f64() > Some(0.0));
+        assert_eq!(measured.count(), 24, "{metric}: {stderr}");
+    }
+}
+
+#[tokio::test]
+async fn sides_alternate_and_get_a_ratio() {
+    let server = server_command();
+    let flags = "--jobs large-values --members 3 --rounds 2 --name-a one --name-b two";
+    let (code, report, stderr) = run(flags, &[&server, &server]).await;
+    assert_eq!(code, 0, "{stderr}");
+
+    let order = stderr.split("large-values on ").skip(1).map(|rest| &rest[..3]);
+    assert_eq!(order.collect::<Vec<_>>(), ["one", "two", "two", "one"]);
+    assert!(report["rows"][0]["ratio"].as_f64() > Some(0.0), "{report}");
+    assert_eq!(values(&report, "lease lost"), [0.0, 0.0]);
+}
+
+#[tokio::test]
+async fn lost_lease_and_elections_fail_the_run() {
+    let server = format!("{SERVE_UNSTABLE}=1 {}", server_command());
+    let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
+
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("lost its lease") && stderr.contains("Raft term rose"), "{stderr}");
+    assert_eq!(values(&report, "lease lost"), [1.0]);
+    assert!(values(&report, "elections")[0] > 0.0);
+}
+
+#[tokio::test]
+async fn rejected_job_has_no_time() {
+    let server = format!("{} --max-request-bytes 100000", tenured());
+    let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
+
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("the job failed") && !stderr.contains("job time"), "{stderr}");
+    assert_eq!(values(&report, "lease lost"), [0.0]);
+}
+
+#[tokio::test]
+async fn limits_end_a_job() {
+    for (flag, value) in [("--memory-cap", "1KiB"), ("--time-limit", "1s")] {
+        let (code, _, stderr) = run(&format!("--jobs mass-expiry {flag} {value}"), &[&tenured()]).await;
+        assert_eq!(code, 1, "{stderr}");
+        assert!(stderr.contains(flag), "{stderr}");
+    }
+}
