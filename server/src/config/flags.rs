@@ -89,10 +89,11 @@ pub(super) struct MemberFlags {
     /// Directory for the Raft log, if it has a disk of its own [default: within the data directory]
     #[arg(long, value_name = "DIRECTORY", value_parser = text)]
     pub wal_dir: Option<String>,
-    /// URLs to listen on for other members [default: http://localhost:2380]
+    /// URLs to listen on for other members; 0.0.0.0 accepts IPv4 and IPv6 [default: http://localhost:2380]
     #[arg(long, value_name = "URLS", value_parser = listen_list)]
     pub listen_peer_urls: Option<UrlList<ListenUrl>>,
-    /// URLs to listen on for clients; unix:///run/tenure.sock for programs on this machine [default: http://localhost:2379]
+    /// URLs to listen on for clients; 0.0.0.0 accepts IPv4 and IPv6; unix:///run/tenure.sock for programs on this machine
+    /// [default: http://localhost:2379]
     #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
     pub listen_client_urls: Option<UrlList<ListenUrl>>,
     /// More addresses to listen on for clients, meant for HTTP only by etcd; here they serve gRPC too.
