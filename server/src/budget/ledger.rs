@@ -1,4 +1,4 @@
-//! What is reserved, and the order of the requests that wait.
+//! The reserved memory, and the order of the requests that wait.
 //!
 //! Responses are divided by size into classes, each with its own memory and queue. Within a class,
 //! connections take turns in order of arrival, and none gets more than half for several responses.

@@ -17,7 +17,7 @@ pub const BYTES_PER_TICK_MIN: usize = 100_000 / TICKS_PER_SECOND;
 /// Time that a request may lose to stalled clients before it is refused.
 pub const LOST_TICKS_MAX: usize = 30 * TICKS_PER_SECOND;
 
-/// What the caller must do once it has unlocked the ledger.
+/// The actions that the caller must take once it has unlocked the ledger.
 #[derive(Default)]
 pub struct Outcome {
     pub cancelled: Vec<(Client, Cancel)>,
