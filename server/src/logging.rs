@@ -4,12 +4,14 @@
 //!
 //! The subscriber reads the calendar time for each line. That time is used for nothing else.
 
+mod queue;
+
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::Arc;
 
 use tracing::field::{Field, Visit};
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
@@ -22,6 +24,9 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
+
+use queue::{Queue, Tee};
+pub use queue::{dropped_lines, flush};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
@@ -55,12 +60,20 @@ pub enum Error {
     Open { path: PathBuf, source: io::Error },
     #[error("log lines already have a destination; logging::start runs once a process")]
     AlreadyStarted,
+    #[error("cannot start a thread for the log: {0}; raise the limit of tasks")]
+    Thread(io::Error),
 }
 
 /// Sends this process's events to the outputs. Must be called once, before the first event.
 pub fn start(settings: &Settings) -> Result<(), Error> {
-    let sinks = settings.outputs.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(Mutex::new(Tee(sinks)));
+    let mut queues = Vec::new();
+    for output in &settings.outputs {
+        let mut sink = open(output)?;
+        // There is nowhere to report that the log cannot be written.
+        queues.push(Queue::start(move |line| drop(sink.write_all(line))).map_err(Error::Thread)?);
+    }
+
+    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(Arc::new(Tee(queues)));
     let layer = match settings.format {
         Format::Json => lines.event_format(JsonLine).boxed(),
         Format::Console => lines.compact().boxed(),
@@ -106,11 +119,8 @@ impl LastWords {
         }
     }
 
-    /// Reports panics as JSON lines. In plain text the standard message is readable as it is.
+    /// Reports panics in the log's format, after the lines that are still queued.
     pub fn report_panics(self) {
-        if self.format == Format::Console {
-            return;
-        }
         std::panic::set_hook(Box::new(move |panic| {
             let why = panic.payload_as_str().unwrap_or("a value that is no text");
             let place = panic.location().map(|at| format!("{}:{}", last_two_parts(at.file()), at.line()));
@@ -120,20 +130,31 @@ impl LastWords {
             if backtrace.status() == BacktraceStatus::Captured {
                 fields.push(("stacktrace", backtrace.to_string()));
             }
-            self.write(&json_line(
-                "panic",
-                &format!("a defect of this server: {why}; please report it"),
-                &fields,
-            ));
+            let message = format!("a defect of this server: {why}; please report it");
+            match self.format {
+                Format::Json => self.write(&json_line("panic", &message, &fields)),
+                Format::Console => {
+                    let fields: String =
+                        fields.iter().map(|(key, value)| format!(" {key}={value}")).collect();
+                    self.say(&format!("panicked: {message}{fields}"));
+                }
+            }
         }));
     }
 
+    /// Writes on other threads if it can, so that a blocked output does not keep the process alive.
     fn write(&self, line: &str) {
-        for output in &self.outputs {
+        flush();
+
+        for output in self.outputs.iter().cloned() {
             // If an output cannot be written, the others and the exit code still report the
             // failure.
-            let _ = open(output).map(|mut sink| sink.write_all(line.as_bytes()));
+            let write = move |line: &[u8]| drop(open(&output).map(|mut sink| sink.write_all(line)));
+            if !Queue::start(write.clone()).is_ok_and(|queue| queue.push(line.as_bytes())) {
+                write(line.as_bytes());
+            }
         }
+        flush();
     }
 }
 
@@ -146,12 +167,18 @@ pub fn read_secret(path: &Path) -> io::Result<String> {
 /// copying and truncating it.
 #[derive(Debug)]
 pub struct AuditLog {
-    file: Mutex<File>,
+    queue: Arc<Queue>,
 }
 
 impl AuditLog {
     pub fn open(path: &Path) -> Result<AuditLog, Error> {
-        Ok(AuditLog { file: Mutex::new(append_to(path)?) })
+        let mut file = append_to(path)?;
+        let queue = Queue::start(move |line| {
+            if let Err(error) = file.write_all(line) {
+                AuditLog::report(&error, &String::from_utf8_lossy(line));
+            }
+        });
+        Ok(AuditLog { queue: queue.map_err(Error::Thread)? })
     }
 
     /// Writes an entry with the current time.
@@ -160,11 +187,14 @@ impl AuditLog {
         let _ = SystemTime.format_time(&mut Writer::new(&mut ts));
         let entry = serde_json::Value::Object(entry).to_string();
         let line = format!("{{\"ts\":\"{ts}\",{}\n", &entry[1..]);
-        // A panic while the lock was held left the file as it was.
-        let mut file = self.file.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if let Err(error) = file.write_all(line.as_bytes()) {
-            tracing::error!(%error, entry = line.trim_end(), "could not write the audit log");
+        if !self.queue.push(line.as_bytes()) {
+            AuditLog::report(&"the file is blocked", &line);
         }
+    }
+
+    /// Keeps an entry that cannot be written in the ordinary log.
+    fn report(error: &dyn fmt::Display, line: &str) {
+        tracing::error!(%error, entry = line.trim_end(), "could not write the audit log");
     }
 }
 
@@ -213,30 +243,6 @@ fn open(output: &Output) -> Result<Box<dyn Write + Send>, Error> {
 fn append_to(path: &Path) -> Result<File, Error> {
     let opened = OpenOptions::new().create(true).append(true).open(path);
     opened.map_err(|source| Error::Open { path: path.to_path_buf(), source })
-}
-
-/// Writes the same bytes to all sinks. If one fails, the others still receive them.
-struct Tee(Vec<Box<dyn Write + Send>>);
-
-impl Write for Tee {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.each(|sink| sink.write_all(bytes)).map(|()| bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.each(|sink| sink.flush())
-    }
-}
-
-impl Tee {
-    /// Runs `deed` on all sinks and returns the first error.
-    fn each(&mut self, deed: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
-        let mut outcome = Ok(());
-        for sink in &mut self.0 {
-            outcome = outcome.and(deed(sink.as_mut()));
-        }
-        outcome
-    }
 }
 
 /// Formats an event as one JSON object with the keys in etcd's order. Fields of the surrounding
@@ -332,7 +338,7 @@ fn last_two_parts(file: &str) -> &str {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::sync::Arc;
+    use std::sync::Mutex;
 
     use super::*;
 
@@ -349,24 +355,11 @@ mod tests {
         }
     }
 
-    struct Broken;
-
-    impl Write for Broken {
-        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
-            Err(io::ErrorKind::StorageFull.into())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
     fn lines(level: LevelFilter, speak: impl FnOnce()) -> Vec<serde_json::Value> {
         let page = Page::default();
-        let sinks: Vec<Box<dyn Write + Send>> = vec![Box::new(Broken), Box::new(page.clone())];
         let layer = tracing_subscriber::fmt::layer()
             .log_internal_errors(false)
-            .with_writer(Mutex::new(Tee(sinks)))
+            .with_writer(Mutex::new(page.clone()))
             .event_format(JsonLine)
             .with_filter(levels(level));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), speak);

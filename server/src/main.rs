@@ -52,7 +52,10 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
     background::warn_of_fixed_priorities();
     let supervisor = Supervisor::at(std::env::var_os("NOTIFY_SOCKET"));
     match serve::run(config, &supervisor) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => {
+            logging::flush();
+            ExitCode::SUCCESS
+        }
         Err(error) => fail(&error),
     }
 }

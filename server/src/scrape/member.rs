@@ -30,6 +30,7 @@ pub struct MemberMetrics {
     purged: Gauge,
     pending: Gauge,
     failed: Counter,
+    dropped_log_lines: Counter,
 }
 
 impl MemberMetrics {
@@ -66,6 +67,10 @@ impl MemberMetrics {
             ),
             purged: gauge("tenure_raft_purged_index", "Index up to which the log is not kept any more."),
             pending: gauge("etcd_server_proposals_pending", "Proposals of this member that are under way."),
+            dropped_log_lines: registry.counter(
+                ("tenure_log_lines_dropped_total", "Log lines dropped because an output was blocked."),
+                &[],
+            ),
             failed: registry.counter(
                 ("etcd_server_proposals_failed_total", "Proposals that got no answer in time."),
                 &[],
@@ -91,6 +96,7 @@ impl MemberMetrics {
         self.pending.set(self.writer.under_way() as f64);
         self.lease_time_known.set(whether(self.leases.record_status().complete));
         self.failed.absolute(self.writer.failures());
+        self.dropped_log_lines.absolute(crate::logging::dropped_lines());
     }
 }
 
