@@ -16,6 +16,7 @@ pub mod joining;
 pub mod logging;
 pub mod metrics;
 pub mod node;
+pub mod offload;
 mod on_demand;
 pub mod open_files;
 pub mod peers;

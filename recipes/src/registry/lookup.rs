@@ -19,7 +19,7 @@ use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
 /// Maximum number of keys per range request.
-const PAGE: i64 = 10_000;
+const PAGE: i64 = 2_000;
 const INSTANCES_MAX: u32 = 10_000;
 const SERVICES: u32 = 100;
 
@@ -46,6 +46,12 @@ impl<P: Primitives> Registry<P> {
             InstancePlace { service: service.to_owned(), id: id.to_owned(), revision }
         });
         Ok(LookupResponse { header: at(revision), instances: selected, next })
+    }
+
+    /// Returns all instances of a service that receive traffic, from this member's state.
+    pub async fn routable(&self, service: &str) -> Result<Vec<Instance>, Failure> {
+        let (mirror, _) = self.load(&self.keys.service(service), 0, Freshness::AtHand).await?;
+        Ok(mirror.instances().filter(|instance| instance.routable).collect())
     }
 
     /// Lists services by name, each with its counts.

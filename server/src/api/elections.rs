@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use super::header::Headers;
 use super::{caller, claims, identity, reason};
 use crate::node::LocalStore;
+use crate::offload::{self, Lane};
 use claims::ELECTION;
 
 /// Maximum time between two events of a stream, so that clients can tell a quiet stream from a dead
@@ -348,14 +349,14 @@ impl Candidacy {
         request: CampaignRequest,
     ) -> Result<Candidacy, Error> {
         let (tell, told) = oneshot::channel();
-        tokio::spawn(async move {
+        tokio::spawn(offload::run(Lane::Bulk, async move {
             let CampaignRequest { name, session_id, candidate_id, .. } = request.clone();
             let request_to_leave = WithdrawRequest { name, session_id, candidate_id };
             let leaving = Leaving { elections: of_cluster, request: request_to_leave };
             let campaign = elections.campaign(&request).await;
             // If the caller is gone, this drops the candidacy, which withdraws it.
             let _ = tell.send(campaign.map(|campaign| Candidacy { campaign, _leaving: Some(leaving) }));
-        });
+        }));
         told.await.unwrap_or_else(|_| Err(Failure::Unavailable(Cause::Stopping.into()).into()))
     }
 
@@ -378,7 +379,7 @@ struct Leaving {
 impl Drop for Leaving {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(leave(self.elections.clone(), self.request.clone()));
+        runtime.spawn(offload::run(Lane::Bulk, leave(self.elections.clone(), self.request.clone())));
     }
 }
 

@@ -18,9 +18,11 @@ use tokio::time::{Sleep, sleep};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::header::Headers;
-use super::{caller, claims, identity, reason, status};
+use super::{caller, claims, identity, reason, reply, status};
+use crate::budget::Budget;
 use crate::checks::{CheckResults, LATEST_MAX};
 use crate::node::{LocalStore, registry};
+use crate::offload;
 use claims::SERVICE;
 
 /// Maximum time between two messages to a follower.
@@ -32,6 +34,7 @@ pub struct RegistryService {
     here: LocalStore,
     registry: Recipe<LocalStore>,
     checks: CheckResults,
+    budget: Budget,
     stopping: watch::Receiver<bool>,
 }
 
@@ -57,7 +60,8 @@ impl Registry for RegistryService {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        self.admit_remote(request.get_ref().registration.as_ref().is_some_and(|wanted| wanted.remote))?;
+        self.admit_remote(request.get_ref().registration.as_ref().is_some_and(|wanted| wanted.remote))
+            .await?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
         ask!(self, request, register, |request: &RegisterRequest| {
             let registration = request.registration.clone().unwrap_or_default();
@@ -120,6 +124,7 @@ impl Registry for RegistryService {
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
         ask!(self, request, lookup, |request: &LookupRequest| to_read(request.services.as_ref()))
+            .map(|response| reply::charged(response.into_inner(), &self.budget))
     }
 
     type WatchStream = caller::Answers<WatchInstancesResponse>;
@@ -159,13 +164,15 @@ impl Registry for RegistryService {
             SERVICE,
             &request.prefix
         ))
+        .map(|response| reply::charged(response.into_inner(), &self.budget))
     }
 
     async fn set_service_policy(
         &self,
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
-        self.admit_remote(request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some()))?;
+        self.admit_remote(request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some()))
+            .await?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
         ask!(self, request, set_policy, |_: &SetServicePolicyRequest| claims::to_administer())
     }
@@ -201,15 +208,22 @@ impl RegistryService {
         headers: Headers,
         here: LocalStore,
         checks: CheckResults,
+        budget: Budget,
         stopping: watch::Receiver<bool>,
     ) -> RegistryService {
         let registry = registry::at(here.clone());
-        RegistryService { headers, here, registry, checks, stopping }
+        RegistryService { headers, here, registry, checks, budget, stopping }
     }
 
     /// Refuses requests that concern remote instances while some members do not know these.
-    fn admit_remote(&self, concerns_remote: bool) -> Result<(), Status> {
+    async fn admit_remote(&self, concerns_remote: bool) -> Result<(), Status> {
         if !concerns_remote || self.here.has_remote_instances() {
+            return Ok(());
+        }
+
+        // This member may be behind.
+        self.here.permits().catch_up().await.map_err(status::of)?;
+        if self.here.has_remote_instances() {
             return Ok(());
         }
         let text = "tenure: a member runs an earlier version, which cannot check instances; upgrade all members first";
@@ -235,6 +249,8 @@ impl RegistryService {
     }
 
     async fn beats(&self, author: &Author, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
+        offload::charge(request.heartbeats.len()).await;
+
         if self.here.permits().is_enabled() {
             let services: BTreeSet<&str> = request.heartbeats.iter().map(|beat| &*beat.service).collect();
             let claims = claims::to_write_all(SERVICE, services);

@@ -22,6 +22,7 @@ use super::schedule::{Check, Next, Schedule};
 use super::service::{Checker, TARGETS_MAX};
 use crate::clock::Clock;
 use crate::node::LocalStore;
+use crate::offload;
 use crate::peers::{Lane, Peers};
 use crate::raft::{Leadership, View};
 
@@ -118,6 +119,8 @@ impl Leader {
                 }
                 Some(told) = updated.recv() => {
                     let (service, update) = told?;
+                    // Any update may concern all instances of a service.
+                    offload::leave_runtime().await;
                     work.update(&service, update);
                 }
                 Some(done) = work.running.next() => work.finish(done),
@@ -158,7 +161,8 @@ impl<'a> Work<'a> {
             let request = WatchInstancesRequest { services: of, ..WatchInstancesRequest::default() };
             let follow = self.leader.registry.follow(request);
             let follow = follow.map_err(|error| Failure::Invalid(error.to_string()))?;
-            let follower = self.followers.spawn(tell(service.clone(), follow, self.updates.clone()));
+            let follower = tell(service.clone(), follow, self.updates.clone());
+            let follower = self.followers.spawn(offload::run(offload::Lane::Bulk, follower));
             self.followed.insert(service, follower);
         }
         Ok(())

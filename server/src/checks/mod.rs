@@ -21,6 +21,7 @@ use std::sync::Arc;
 use crate::config::CheckNetworks;
 use crate::metrics::Registry;
 use crate::node::{Node, registry};
+use crate::offload::{self, Lane};
 use crate::transport::Named;
 use leader::Leader;
 use service::{Checker, Service};
@@ -63,7 +64,8 @@ impl Checks {
     /// Runs on every member, works on the leader, and ends when `stopping` is ready.
     pub async fn run_until(self, stopping: impl Future<Output = ()>) {
         tokio::select! {
-            () = self.leader.run() => {}
+            // Urgent, because it renews the instances' leases.
+            () = offload::run(Lane::Urgent, self.leader.run()) => {}
             () = stopping => {}
         }
     }

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tonic::Code;
 
 use super::schedule::Schedule;
+use crate::bulk;
 use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
 use crate::raft::Leadership;
@@ -37,7 +38,7 @@ impl CheckResults {
     pub async fn latest(&self, request: InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
         let now = *self.leadership.borrow();
         if now.here {
-            return self.own(&request);
+            return self.own(request).await;
         }
         let no_leader = || Failure::Unavailable(Cause::NoLeader.into());
         let leader = now.leader.filter(|leader| *leader != self.peers.own().0).ok_or_else(no_leader)?;
@@ -52,11 +53,16 @@ impl CheckResults {
     }
 
     /// Returns the results that this member has as the leader.
-    pub(super) fn own(&self, request: &InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
+    pub(super) async fn own(&self, request: InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
         if !self.leadership.borrow().here {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
         let (now_ms, unix_ms) = (self.clock.now_ms(), self.clock.unix_ms());
-        Ok(self.schedule().latest(&request.service, &request.ids, now_ms, unix_ms))
+
+        // The leader may hold the lock for a pass over all instances.
+        let schedule = self.schedule.clone();
+        let latest =
+            bulk::run(move || schedule.lock().latest(&request.service, &request.ids, now_ms, unix_ms));
+        latest.await.map_err(|_| Failure::Unavailable(Cause::Stopping.into()))
     }
 }

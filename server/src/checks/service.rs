@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 use super::results::CheckResults;
 use crate::config::CheckNetworks;
 use crate::metrics::{Counter, Registry, Stopwatch};
+use crate::offload::{self, Lane};
 use crate::peers::Peers;
 
 /// Maximum number of targets per request.
@@ -117,7 +118,13 @@ impl HealthChecks for Service {
         if targets.len() > TARGETS_MAX {
             return Err(Status::invalid_argument(format!("tenure: more than {TARGETS_MAX} targets")));
         }
-        Ok(Response::new(CheckResponse { results: self.checker.run(&targets).await }))
+
+        let checker = self.checker.clone();
+        let results = offload::run(Lane::Urgent, async move {
+            offload::leave_runtime().await;
+            checker.run(&targets).await
+        });
+        Ok(Response::new(CheckResponse { results: results.await }))
     }
 
     async fn latest(
@@ -125,7 +132,7 @@ impl HealthChecks for Service {
         request: Request<InspectChecksRequest>,
     ) -> Result<Response<InspectChecksResponse>, Status> {
         self.peers.caller(request.metadata())?;
-        let checks = self.results.own(request.get_ref());
+        let checks = self.results.own(request.into_inner()).await;
         let checks = checks.map_err(|failure| Status::unavailable(failure.to_string()))?;
         Ok(Response::new(InspectChecksResponse { checks, ..InspectChecksResponse::default() }))
     }

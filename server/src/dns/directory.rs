@@ -8,15 +8,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use tenure_proto::tenure::v1::{
-    Candidate, ElectionTerm, Instance, InstanceSelector, LookupRequest, ServiceRange, service_range,
-};
+use tenure_proto::tenure::v1::{Candidate, ElectionTerm, Instance};
 use tenure_recipes::registry::Registry;
 use tenure_recipes::{Error, Failure, Primitives, Root};
+use tokio::sync::OnceCell;
 
 use super::names::Selection;
 use crate::clock::Clock;
 use crate::node::{LocalStore, Node, registry};
+use crate::{bulk, offload};
 
 /// Time for which found instances are used again. Clients keep answers for longer.
 const FRESH_MS: u64 = 1_000;
@@ -43,7 +43,8 @@ pub struct Directory {
     here: LocalStore,
     registry: Registry<LocalStore>,
     clock: Arc<dyn Clock>,
-    recent: Mutex<BTreeMap<String, Found>>,
+    /// Concurrent queries for a service share one lookup.
+    recent: Mutex<BTreeMap<String, Arc<OnceCell<Found>>>>,
 }
 
 /// The instances of a service that were found last.
@@ -65,6 +66,7 @@ impl Directory {
     /// Returns where the selected instances are reached, or `None` if there is no such service.
     pub async fn service(&self, wanted: &Selection) -> Result<Option<Vec<Place>>, Error> {
         let instances = self.instances(&wanted.service).await?;
+        offload::charge(instances.len()).await;
         if instances.is_empty() && !self.exists(&["services", &wanted.service]).await? {
             return Ok(None);
         }
@@ -76,35 +78,26 @@ impl Directory {
 
     /// Returns the instances that get work.
     async fn instances(&self, service: &str) -> Result<Arc<[Instance]>, Error> {
-        let now = self.clock.now_ms();
-        if let Some(found) = self.recent.lock().get(service)
-            && now.saturating_sub(found.at_ms) < FRESH_MS
-        {
-            return Ok(found.instances.clone());
-        }
-        let which = service_range::Which::Service(service.to_owned());
-        let mut request = LookupRequest {
-            services: Some(ServiceRange { which: Some(which) }),
-            selector: Some(InstanceSelector { routable: true, ..InstanceSelector::default() }),
-            serializable: true,
-            ..LookupRequest::default()
-        };
-        let mut found = Vec::new();
-        loop {
-            let page = self.registry.lookup(request.clone()).await?;
-            found.extend(page.instances);
-            request.after = page.next;
-            if request.after.is_none() {
-                break;
-            }
-        }
-        let found: Arc<[Instance]> = found.into();
+        let entry = self.entry(service);
+        let found = entry.get_or_try_init(|| async {
+            let instances = self.registry.routable(service).await?.into();
+            Ok::<_, Failure>(Found { at_ms: self.clock.now_ms(), instances })
+        });
+        Ok(found.await?.instances.clone())
+    }
+
+    /// Returns the cache entry of a service, which is empty or fresh.
+    fn entry(&self, service: &str) -> Arc<OnceCell<Found>> {
         let mut recent = self.recent.lock();
         if recent.len() >= KEPT_MAX {
-            recent.clear();
+            bulk::discard(std::mem::take(&mut *recent));
         }
-        recent.insert(service.to_owned(), Found { at_ms: now, instances: found.clone() });
-        Ok(found)
+
+        let entry = recent.entry(service.to_owned()).or_default();
+        if entry.get().is_some_and(|found| self.clock.now_ms().saturating_sub(found.at_ms) >= FRESH_MS) {
+            bulk::discard(std::mem::take(entry));
+        }
+        entry.clone()
     }
 
     /// Returns where the leader of an election is reached: at the value that it publishes. The outer

@@ -11,7 +11,7 @@
 //!
 //! | queue                | bound                                                       |
 //! |----------------------|-------------------------------------------------------------|
-//! | UDP questions        | the socket's buffer; they are answered one by one           |
+//! | UDP questions        | [`UDP_QUERIES_MAX`] in progress, then the socket's buffer   |
 //! | TCP connections      | [`CONNECTIONS_MAX`], each with one question at a time       |
 
 mod answers;
@@ -24,6 +24,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tenure_data::urls::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -35,7 +36,9 @@ use crate::config;
 use crate::ids::Dice;
 use crate::metrics::{Counter, Gauge, Registry};
 use crate::node::Node;
+use crate::offload::{self, Lane};
 use crate::raft::{Leadership, View};
+use crate::transport::net;
 use directory::{Directory, Place};
 use message::{Answer, Code, NS, Owner, Question, SOA, Section, TXT, name, texts};
 use names::Wanted;
@@ -46,6 +49,8 @@ const SERVICE_TTL_S: u32 = 5;
 const LEADER_TTL_S: u32 = 1;
 
 const CONNECTIONS_MAX: usize = 100;
+/// Maximum number of UDP queries in progress, so that one for a large service delays no other.
+const UDP_QUERIES_MAX: usize = 256;
 /// Maximum time between two questions of a connection.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of a question. Longer ones are none.
@@ -61,9 +66,9 @@ pub struct Door {
 
 impl Door {
     pub async fn open(address: SocketAddr) -> io::Result<Door> {
-        let tcp = TcpListener::bind(address).await?;
+        let tcp = net::listener(address, false)?;
         // The same port, also if the system has chosen it.
-        Ok(Door { udp: UdpSocket::bind(tcp.local_addr()?).await?, tcp })
+        Ok(Door { udp: net::udp_socket(tcp.local_addr()?)?, tcp })
     }
 }
 
@@ -130,19 +135,26 @@ impl Dns {
             .await;
     }
 
-    async fn serve_udp(&self, socket: UdpSocket) {
-        let mut packet = vec![0; QUESTION_BYTES_MAX];
-        loop {
-            match socket.recv_from(&mut packet).await {
-                Ok((length, client)) => {
-                    if let Some(answer) = self.answer(&packet[..length], Answer::over_udp).await {
-                        // A client that is gone asks again, or does not care.
-                        let _ = socket.send_to(&answer, client).await;
-                    }
+    async fn serve_udp(self: &Arc<Dns>, socket: UdpSocket) {
+        let socket = &socket;
+        let queries = stream::unfold(vec![0; QUESTION_BYTES_MAX], |mut buffer| async move {
+            loop {
+                // A small query may take a millisecond, and the socket may hold hundreds.
+                tokio::task::yield_now().await;
+                match socket.recv_from(&mut buffer).await {
+                    Ok((length, client)) => return Some(((buffer[..length].to_vec(), client), buffer)),
+                    Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
                 }
-                Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
             }
-        }
+        });
+
+        let respond = |(packet, client)| async move {
+            if let Some(answer) = self.answer_as_job(packet, Answer::over_udp).await {
+                // A client that is gone asks again, or does not care.
+                let _ = socket.send_to(&answer, client).await;
+            }
+        };
+        queries.for_each_concurrent(UDP_QUERIES_MAX, respond).await;
     }
 
     async fn serve_tcp(self: &Arc<Dns>, listener: TcpListener) {
@@ -166,7 +178,7 @@ impl Dns {
     }
 
     /// Answers a connection's questions, each of which comes after its length.
-    async fn converse(&self, mut socket: TcpStream) -> io::Result<()> {
+    async fn converse(self: &Arc<Dns>, mut socket: TcpStream) -> io::Result<()> {
         loop {
             let question = async {
                 let length = usize::from(socket.read_u16().await?);
@@ -178,11 +190,21 @@ impl Dns {
                 Ok::<_, io::Error>(packet)
             };
             let packet = tokio::time::timeout(IDLE_MAX, question).await??;
-            let Some(answer) = self.answer(&packet, Answer::over_tcp).await else { return Ok(()) };
+            let Some(answer) = self.answer_as_job(packet, Answer::over_tcp).await else { return Ok(()) };
             let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
             let message = [&length.to_be_bytes()[..], &answer].concat();
             tokio::time::timeout(IDLE_MAX, socket.write_all(&message)).await??;
+            tokio::task::yield_now().await;
         }
+    }
+
+    async fn answer_as_job(
+        self: &Arc<Dns>,
+        packet: Vec<u8>,
+        begin: fn(&Question) -> Answer,
+    ) -> Option<Vec<u8>> {
+        let dns = self.clone();
+        offload::run(Lane::Bulk, async move { dns.answer(&packet, begin).await }).await
     }
 
     /// Returns the answer to a packet, or `None` if it deserves none.
@@ -240,7 +262,9 @@ impl Dns {
             Wanted::Service(selections) => {
                 for selection in selections.iter().filter(|selection| is_visible(&selection.service)) {
                     if let Some(mut places) = self.directory.service(selection).await? {
-                        answers::shuffle(&mut places, &mut self.dice.lock());
+                        // The shared generator is not locked during a long shuffle.
+                        let mut dice = Dice::seeded(self.dice.lock().number());
+                        answers::shuffle(&mut places, &mut dice);
                         return Ok(Some((places, SERVICE_TTL_S)));
                     }
                 }

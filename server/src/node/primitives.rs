@@ -27,6 +27,7 @@ use super::reader::Reader;
 use super::watches::{Next, WatchStream, Watches};
 use super::writer::Writer;
 use crate::clock::Clock;
+use crate::offload;
 use crate::raft::{Leadership, Unavailable, View};
 
 /// Maximum number of compares, and of operations in a branch, per transaction. etcd's limit, which
@@ -79,6 +80,7 @@ impl Primitives for LocalStore {
         check::range(&request).map_err(|refusal| self.refused(&refusal))?;
         let answer = self.node.reader.range(None, &request).await;
         let (mut response, revision) = answer.map_err(|error| self.read_failure(error))?;
+        offload::charge(response.kvs.len().max(1)).await;
         response.header = header(revision);
         Ok(response)
     }
@@ -222,7 +224,9 @@ impl LocalStore {
     /// does not exist.
     pub async fn lease(&self, lease: i64, with_keys: bool) -> Result<Option<TimeToLive>, Failure> {
         let answer = self.node.leases.time_to_live(None, LeaseId(lease), with_keys).await;
-        Ok(answer.map_err(|error| self.read_failure(error))?.0)
+        let (found, _) = answer.map_err(|error| self.read_failure(error))?;
+        offload::charge(1 + found.as_ref().map_or(0, |lease| lease.keys.len())).await;
+        Ok(found)
     }
 
     /// Renews the leases that can be renewed at once.
@@ -259,6 +263,7 @@ impl LocalStore {
                 other => return Err(mismatched(&other)),
             }
         };
+        offload::charge(offload::keys_in(&response)).await;
         response.header = header(revision);
         Ok(response)
     }

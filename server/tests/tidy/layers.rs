@@ -74,6 +74,7 @@ pub const ROOMS: &[(&str, u8)] = &[
     ("bulk", 3),
     ("transport", 4),
     ("credentials", 5),
+    ("offload", 4),
     ("peers", 5),
     ("joining", 6),
     ("raft", 7),

@@ -20,7 +20,8 @@ use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, claims, identity, reason};
+use super::{caller, claims, identity, reason, reply};
+use crate::budget::Budget;
 use crate::node::LocalStore;
 use claims::LOCK;
 use pending::{Outcome, PendingAcquire};
@@ -28,6 +29,7 @@ use pending::{Outcome, PendingAcquire};
 pub struct LocksService {
     pub headers: Headers,
     pub here: LocalStore,
+    budget: Budget,
     root: Root,
 }
 
@@ -153,7 +155,7 @@ impl Locks for LocksService {
         let lock::Inspected { lock, holders, waiters, policy, revision } = inspected;
         let header = self.header_at(revision);
         let (lock, policy) = (Some(lock), Some(policy));
-        Ok(Response::new(InspectLockResponse { header, lock, holders, waiters, policy }))
+        Ok(reply::charged(InspectLockResponse { header, lock, holders, waiters, policy }, &self.budget))
     }
 
     async fn list(&self, request: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
@@ -165,7 +167,7 @@ impl Locks for LocksService {
         };
         let claims = claims::to_list(LOCK, &prefix);
         let (locks, more, revision) = claims::reading(&self.here, &author, &claims, list).await?;
-        Ok(Response::new(ListLocksResponse { header: self.header_at(revision), locks, more }))
+        Ok(reply::charged(ListLocksResponse { header: self.header_at(revision), locks, more }, &self.budget))
     }
 
     async fn watch(
@@ -266,8 +268,8 @@ impl Locks for LocksService {
 }
 
 impl LocksService {
-    pub fn new(headers: Headers, here: LocalStore) -> LocksService {
-        LocksService { headers, here, root: Root::server() }
+    pub fn new(headers: Headers, here: LocalStore, budget: Budget) -> LocksService {
+        LocksService { headers, here, budget, root: Root::server() }
     }
 
     /// Returns the owner that a call acts for. While authentication is on, it must be known, because

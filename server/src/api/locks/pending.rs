@@ -9,6 +9,7 @@ use tenure_recipes::{Cause, Error, Failure, Root};
 use tokio::sync::oneshot;
 
 use crate::node::LocalStore;
+use crate::offload::{self, Lane};
 
 /// Maximum number of attempts to give up the place of a disconnected caller, and the pause between
 /// them. Together they cover the time that a cluster may be without a leader. After that, the place
@@ -96,7 +97,7 @@ impl PendingAcquire {
         let (here, request, queue) = (self.here.clone(), self.request.clone(), self.queue);
         // Without an acquisition id, the caller's Leave may have overtaken this request.
         let keep_place = self.keep_place && request.acquisition_id != 0;
-        tokio::spawn(async move {
+        tokio::spawn(offload::run(Lane::Urgent, async move {
             // A lock's holder may release it at the same time, and that comes first.
             tokio::task::yield_now().await;
             let acquired = lock::acquire(&here, &Root::server(), request, queue).await;
@@ -105,7 +106,7 @@ impl PendingAcquire {
             {
                 give_up(here.of_cluster(), place).await;
             }
-        });
+        }));
         let stopping = || Failure::Unavailable(Cause::Stopping.into());
         told.await.unwrap_or_else(|_| Err(stopping().into()))
     }
@@ -115,7 +116,7 @@ impl Drop for PendingAcquire {
     fn drop(&mut self) {
         let Some(place) = self.place.take().filter(|_| !self.keep_place) else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(give_up(self.here.of_cluster(), place));
+        runtime.spawn(offload::run(Lane::Urgent, give_up(self.here.of_cluster(), place)));
     }
 }
 

@@ -1,0 +1,328 @@
+//! Moves a future or stream to blocking threads once it turns out to handle much data. Recipes are
+//! pure code that cannot yield, but all their data comes through a few calls, which [`charge`] it
+//! before they return it. Small jobs stay on their runtime thread. From the charge that makes a job
+//! large, it is polled and dropped on blocking threads.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll, Wake, Waker, ready};
+
+use futures::{FutureExt, Stream, StreamExt};
+use tenure_proto::etcdserverpb::TxnResponse;
+use tenure_proto::etcdserverpb::response_op::Response;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::task::JoinSet;
+
+use crate::{bulk, simulation};
+
+/// Maximum number of keys that a job handles on its runtime thread: about a millisecond of work.
+const SMALL_KEYS: usize = 512;
+/// Number of keys after which a large job lets the next one have its thread.
+const KEYS_PER_POLL: usize = 8_192;
+
+/// Permits to poll, by [`Lane`]. They are not those of [`bulk::run`], for which a job may wait.
+static LANES: LazyLock<[Semaphore; 3]> = LazyLock::new(|| std::array::from_fn(|_| Semaphore::new(*CORES)));
+static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+/// Permits for large jobs of [`Lane::Listing`], held until they end.
+static LISTINGS: Semaphore = Semaphore::const_new(4);
+
+thread_local! {
+    /// The account of the job that this thread is polling.
+    static CURRENT: Cell<Option<Account>> = const { Cell::new(None) };
+}
+
+/// A queue of large jobs. Jobs wait only for those of their own lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    Bulk,
+    /// Renewals, and calls that end or pass on a grant.
+    Urgent,
+    /// Reads that collect much in memory and wait for no client. Only a few are in progress.
+    Listing,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Account {
+    /// Keys charged for the next item or, on a blocking thread, during this poll.
+    charged: usize,
+    /// Keys by which the job's state has grown.
+    retained: usize,
+    is_large: bool,
+}
+
+impl Account {
+    fn must_pause(self) -> bool {
+        if self.is_large {
+            self.charged > KEYS_PER_POLL
+        } else {
+            self.charged.max(self.retained) > SMALL_KEYS
+        }
+    }
+
+    fn poll<S: Stream + Unpin>(
+        &mut self,
+        stream: &mut S,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<S::Item>> {
+        let outer = CURRENT.replace(Some(*self));
+        let polled = stream.poll_next_unpin(context);
+        *self = CURRENT.replace(outer).unwrap_or_default();
+        polled
+    }
+}
+
+/// Announces work on this many keys, and waits until the job is on a suitable thread. Returns at
+/// once outside of a job.
+pub async fn charge(keys: usize) {
+    // One charge always fits into a fresh poll, or a caller that is cancelled and repeats it would starve.
+    let keys = keys.min(KEYS_PER_POLL);
+    CURRENT.set(CURRENT.get().map(|account| Account { charged: account.charged + keys, ..account }));
+
+    poll_fn(|context| {
+        if CURRENT.get().is_some_and(Account::must_pause) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    })
+    .await;
+}
+
+/// Makes the job large, before work whose size is not known.
+pub async fn leave_runtime() {
+    charge(SMALL_KEYS + 1).await;
+}
+
+/// Notes that the job's state grows or shrinks, so that a stream can also become large gradually.
+pub fn retain(keys: isize) {
+    let add =
+        |account: Account| Account { retained: account.retained.saturating_add_signed(keys), ..account };
+    CURRENT.set(CURRENT.get().map(add));
+}
+
+/// Returns the amount to [`charge`] for a transaction's response.
+pub fn keys_in(txn: &TxnResponse) -> usize {
+    let keys = txn.responses.iter().map(|operation| match &operation.response {
+        Some(Response::ResponseRange(range)) => range.kvs.len().max(1),
+        Some(Response::ResponseDeleteRange(deleted)) => deleted.prev_kvs.len().max(1),
+        Some(Response::ResponseTxn(nested)) => keys_in(nested),
+        Some(Response::ResponsePut(_)) | None => 1,
+    });
+    keys.sum()
+}
+
+/// Waits for the polls in progress and allows no further ones in this process. Call it before the
+/// runtimes end, because a timer panics if it is polled after that.
+pub async fn stop() {
+    for lane in LANES.iter() {
+        if let Ok(permits) = lane.acquire_many(*CORES as u32).await {
+            permits.forget();
+        }
+    }
+}
+
+/// Runs a future as a [`Job`].
+pub fn run<F>(lane: Lane, future: F) -> impl Future<Output = F::Output> + Send
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let mut job = Job::new(lane, Box::pin(future).into_stream());
+    async move { job.next().await.expect("a future has one output") }
+}
+
+/// A stream that is polled in place while it is small. It never runs ahead of its consumer.
+pub struct Job<S: Stream + Send + 'static> {
+    lane: Lane,
+    account: Account,
+    /// `None` while the task has it.
+    stream: Option<S>,
+    /// Produces the next item. A task, because the consumer may stop polling while a permit is due.
+    task: Option<JoinSet<Produced<S>>>,
+}
+
+type Produced<S> = (Large<S>, Option<<S as Stream>::Item>);
+
+impl<S: Stream + Send + 'static> Job<S> {
+    pub fn new(lane: Lane, stream: S) -> Job<S> {
+        Job { lane, account: Account::default(), stream: Some(stream), task: None }
+    }
+
+    /// Returns a job that works on this one's result. It is large if this one is.
+    pub fn followed_by<T: Stream + Send + 'static>(&self, stream: T) -> Job<T> {
+        let lane = if self.lane == Lane::Listing { Lane::Bulk } else { self.lane };
+        Job { lane, account: self.account, stream: Some(stream), task: None }
+    }
+}
+
+impl<S: Stream<Item: Send> + Send + Unpin + 'static> Stream for Job<S> {
+    type Item = S::Item;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<S::Item>> {
+        let Job { lane, account, stream, task } = self.get_mut();
+        if let Some(stream) = stream.as_mut().filter(|_| !account.is_large) {
+            let polled = account.poll(stream, context);
+            account.is_large = account.must_pause();
+            if polled.is_ready() {
+                account.charged = 0;
+            }
+            if polled.is_ready() || !account.is_large {
+                return polled;
+            }
+        }
+
+        let task = task.get_or_insert_default();
+        if let Some(stream) = stream.take() {
+            task.spawn(produce(*lane, Large::new(stream)));
+        }
+
+        // The task fails only when the runtime shuts down, which drops the consumer too.
+        let Some(Ok((returned, item))) = ready!(task.poll_join_next(context)) else { return Poll::Pending };
+        *stream = Some(returned.into_inner());
+        Poll::Ready(item)
+    }
+}
+
+impl<S: Stream + Send + 'static> Drop for Job<S> {
+    fn drop(&mut self) {
+        if self.account.is_large
+            && let Some(stream) = self.stream.take()
+        {
+            bulk::discard(stream);
+        }
+    }
+}
+
+/// Polls a stream on blocking threads until it is ready. It has no thread while it waits.
+async fn produce<S: Stream<Item: Send> + Send + Unpin + 'static>(
+    lane: Lane,
+    mut stream: Large<S>,
+) -> Produced<S> {
+    let _listing = if lane == Lane::Listing { acquire(&LISTINGS).await } else { None };
+
+    let woken = Arc::new(Woken::default());
+    loop {
+        let permit = acquire(&LANES[lane as usize]).await;
+        let waker = Waker::from(woken.clone());
+        let poll = move || {
+            let _permit = permit;
+            let mut account = Account { is_large: true, ..Account::default() };
+            let polled = account.poll(stream.get_mut(), &mut Context::from_waker(&waker));
+            (stream, polled)
+        };
+
+        match simulation::blocking(poll).await {
+            Ok((returned, Poll::Ready(item))) => return (returned, item),
+            Ok((returned, Poll::Pending)) => stream = returned,
+            Err(_) => return std::future::pending().await,
+        }
+        woken.0.notified().await;
+    }
+}
+
+async fn acquire(permits: &Semaphore) -> Option<SemaphorePermit<'_>> {
+    // Simulations in one process must not wait for each other.
+    if simulation::here() { None } else { permits.acquire().await.ok() }
+}
+
+#[derive(Default)]
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Woken>) {
+        self.0.notify_one();
+    }
+}
+
+/// A value that is dropped on a blocking thread, also if its owner is cancelled.
+pub struct Large<T: Send + 'static>(Option<T>);
+
+impl<T: Send + 'static> Large<T> {
+    pub fn new(value: T) -> Large<T> {
+        Large(Some(value))
+    }
+
+    pub fn get_mut(&mut self) -> &mut T {
+        self.0.as_mut().expect("present until dropped")
+    }
+
+    pub fn into_inner(mut self) -> T {
+        self.0.take().expect("present until dropped")
+    }
+}
+
+impl<T: Send + 'static> Drop for Large<T> {
+    fn drop(&mut self) {
+        if let Some(value) = self.0.take() {
+            bulk::discard(value);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::{self, ThreadId};
+
+    use futures::stream;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    async fn thread_after(keys: usize) -> ThreadId {
+        charge(keys).await;
+        thread::current().id()
+    }
+
+    #[tokio::test]
+    async fn job_leaves_the_runtime_thread_when_its_charges_add_up() {
+        let job =
+            async { [thread_after(SMALL_KEYS).await, thread_after(1).await, thread_after(1 << 20).await] };
+        let threads = run(Lane::Bulk, job).await;
+        assert_eq!(threads.map(|id| id == thread::current().id()), [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn stream_of_small_items_stays_in_place_until_its_state_grows() {
+        let items = stream::iter([300, -300, 300, 300]).then(|growth| {
+            retain(growth);
+            thread_after(300)
+        });
+        let in_place = Job::new(Lane::Bulk, items.boxed()).map(|id| id == thread::current().id());
+        assert_eq!(in_place.collect::<Vec<_>>().await, [true, true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn jobs_that_wait_or_are_not_polled_block_no_other() {
+        let occupied = LANES[0].acquire_many(*CORES as u32).await;
+        let mut stalled = Vec::new();
+        for _ in 0..300 {
+            let mut job = run(Lane::Bulk, charge(1_000).then(|()| std::future::pending::<()>())).boxed();
+            assert!(futures::poll!(&mut job).is_pending());
+            stalled.push(job);
+        }
+
+        run(Lane::Urgent, charge(1_000)).await;
+        drop(occupied);
+        run(Lane::Bulk, charge(1_000)).await;
+    }
+
+    #[tokio::test]
+    async fn cancelled_large_job_is_dropped_on_another_thread() {
+        struct State(Option<oneshot::Sender<ThreadId>>);
+        impl Drop for State {
+            fn drop(&mut self) {
+                self.0.take().unwrap().send(thread::current().id()).unwrap();
+            }
+        }
+
+        let (sender, dropped_on) = oneshot::channel();
+        let job = run(Lane::Bulk, async {
+            let _state = State(Some(sender));
+            charge(1_000).await;
+        });
+
+        assert!(job.now_or_never().is_none());
+        assert_ne!(dropped_on.await.unwrap(), thread::current().id());
+    }
+}
