@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use prost::Message;
@@ -22,9 +23,12 @@ use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::node::{DatabaseSize, Error, Members, Permits, Quota, Sweeper, View, Writer, hash};
 use crate::raft::Consensus;
+use crate::simulation;
 
 /// Maximum number of snapshot pieces that are buffered for a slow receiver.
 const SNAPSHOT_PIECES: usize = 8;
+/// Time after which a snapshot whose client reads nothing is aborted, so that others get its turn.
+const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(120);
 
 pub struct MaintenanceService {
     pub headers: Headers,
@@ -145,9 +149,10 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         caller::admit_to_learner(request.metadata(), &self.headers)?;
         let turn = self.whole_reads.clone().acquire_owned().await;
-        let store = self.view.store();
+        let store = self.view.store().clone();
         store.settled().await.map_err(|fatal| status::of(fatal.into()))?;
-        let snapshot = store.snapshot().map_err(|fatal| status::of(fatal.into()))?;
+        let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
+        let snapshot = snapshot.map_err(|fatal| status::of(fatal.into()))?;
         let total = self.view.machine().index().record_bytes();
         let head = self.backup_head(&snapshot).map_err(status::of)?;
         let (pieces, received) = mpsc::channel(SNAPSHOT_PIECES);
@@ -163,7 +168,7 @@ impl Maintenance for MaintenanceService {
             Status::unavailable(format!("tenure: no thread for a backup: {error}; raise the limit of tasks"))
         })?;
         let mut sent = 0u64;
-        let stream = ReceiverStream::new(received).map(move |piece| {
+        let stream = until_stalled(received).map(move |piece| {
             piece.map(|blob: bytes::Bytes| {
                 sent += blob.len() as u64;
                 let version = ETCD_COMPATIBILITY_VERSION.into();
@@ -213,6 +218,25 @@ impl MaintenanceService {
     }
 }
 
+/// Passes pieces on. If the client stops reading, it closes `pieces` and ends with an error.
+fn until_stalled<T: Send + 'static>(
+    mut pieces: mpsc::Receiver<Result<T, Status>>,
+) -> impl Stream<Item = Result<T, Status>> {
+    let (sender, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        while let Some(piece) = pieces.recv().await {
+            if sender.send_timeout(piece, SNAPSHOT_STALL_MAX).await.is_err() {
+                drop(pieces);
+                let text = format!("tenure: the snapshot was not read for {SNAPSHOT_STALL_MAX:?}; retry");
+                // An error means that the client is gone.
+                let _ = sender.send(Err(Status::aborted(text))).await;
+                return;
+            }
+        }
+    });
+    ReceiverStream::new(receiver)
+}
+
 /// Formats an alarm for the errors in a member's status like etcd, including the trailing space.
 fn alarm_text(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
@@ -220,4 +244,19 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_snapshot_releases_its_writer_and_ends_with_an_error() {
+        let (writer, pieces) = mpsc::channel(1);
+        let stream = until_stalled(pieces);
+        while writer.send(Ok(())).await.is_ok() {}
+
+        let received: Vec<_> = stream.map(|piece| piece.map_err(|status| status.code())).collect().await;
+        assert_eq!(received, [Ok(()), Err(Code::Aborted)]);
+    }
 }

@@ -1,30 +1,32 @@
 //! etcd's Watch service. A stream has no task of its own but is polled by its connection, so a
 //! client that does not read causes no work.
 
+mod events;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use prost::Message;
 use serde_json::json;
 use tenure_grpc::etcdserverpb::watch_server::Watch;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{WatchRequest, WatchResponse};
-use tenure_proto::mvccpb::event::EventType;
-use tenure_proto::mvccpb::{self, KeyValue};
-use tenure_state::{CreateError, Delivery, Event, Fatal, Revision, WatchId, WatchSpec};
+use tenure_state::{CreateError, Fatal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::audit::StreamAudit;
 use super::header::Headers;
+use super::reply::{self, Item};
 use super::{caller, identity, status};
 use crate::metrics::Counter;
-use crate::node::{Error, Next, Node, WatchStream, Watches};
+use crate::node::{Error, Next, Node, View, WatchStream, Watches};
 
 /// Silence after which a stream with the metadata `tenure-heartbeat` gets a heartbeat.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
 pub struct WatchService {
     headers: Headers,
+    view: Arc<View>,
     watches: Watches,
     /// Counts the events that were sent.
     delivered: Counter,
@@ -33,7 +35,7 @@ pub struct WatchService {
 impl WatchService {
     pub fn new(headers: Headers, node: &Node) -> WatchService {
         let delivered = node.meters.changes.delivered.clone();
-        WatchService { headers, watches: node.watches.clone(), delivered }
+        WatchService { headers, view: node.view.clone(), watches: node.watches.clone(), delivered }
     }
 }
 
@@ -55,17 +57,16 @@ impl Watch for WatchService {
             stream: self.watches.open(Some(author)),
             headers: self.headers.clone(),
             delivered: self.delivered.clone(),
+            view: self.view.clone(),
             audit,
         };
         let responses = stream::unfold(Some(conversation), |conversation| async move {
             let mut conversation = conversation?;
-            match conversation.next().await {
-                Some(Ok(response)) => Some((Ok(response), Some(conversation))),
-                Some(Err(status)) => Some((Err(status), None)),
-                None => None,
-            }
+            let response = conversation.next().await;
+            let rest = response.is_ok().then_some(conversation);
+            Some((response, rest))
         });
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, responses)))
+        Ok(reply::streaming(caller::while_led(demands_leader, &self.headers, responses)))
     }
 }
 
@@ -77,14 +78,16 @@ struct Conversation {
     requests: Option<Streaming<WatchRequest>>,
     stream: WatchStream,
     headers: Headers,
+    view: Arc<View>,
     delivered: Counter,
     audit: StreamAudit,
 }
 
 impl Conversation {
-    /// Returns the next response, or `None` when the stream has ended.
-    async fn next(&mut self) -> Option<Result<WatchResponse, Status>> {
+    /// Returns the next response. An error ends the stream.
+    async fn next(&mut self) -> Result<Item<WatchResponse>, Status> {
         loop {
+            self.stream.pace().await;
             let asked = async {
                 match &mut self.requests {
                     Some(requests) => requests.next().await,
@@ -95,10 +98,10 @@ impl Conversation {
                 biased;
                 asked = asked => match asked {
                     Some(Ok(request)) => if let Some(response) = self.take(request) {
-                        return Some(Ok(response));
+                        return Ok(Item::Ready(response));
                     },
                     // The client disconnected, or its message cannot be decoded.
-                    Some(Err(status)) => return Some(Err(status)),
+                    Some(Err(status)) => return Err(status),
                     None => self.requests = None,
                 },
                 next = self.stream.next() => return self.tell(next),
@@ -106,7 +109,8 @@ impl Conversation {
                     // A progress request is not always answered, so the heartbeat is a message of
                     // its own. It has no revision, as events may still be pending.
                     self.stream.request_progress();
-                    return Some(Ok(WatchResponse { watch_id: WatchId::ALL.0, ..WatchResponse::default() }));
+                    let heartbeat = WatchResponse { watch_id: WatchId::ALL.0, ..WatchResponse::default() };
+                    return Ok(Item::Ready(heartbeat));
                 }
             }
         }
@@ -158,10 +162,13 @@ impl Conversation {
         }
     }
 
-    fn tell(&self, next: Result<Next, Fatal>) -> Option<Result<WatchResponse, Status>> {
-        let told = next.and_then(|next| match next {
-            Next::Events(delivery) => self.events(&delivery).map(Some),
-            Next::Canceled { watch_id, compact_revision } => Ok(Some(WatchResponse {
+    fn tell(&self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {
+        match next.map_err(|fatal| status::of(Error::Fatal(fatal)))? {
+            Next::Events(delivery) => {
+                self.delivered.increment(delivery.count() as u64);
+                events::respond(&self.view, self.headers.at(delivery.header_revision), delivery)
+            }
+            Next::Canceled { watch_id, compact_revision } => Ok(Item::Ready(WatchResponse {
                 header: Some(self.headers.at(Revision(0))),
                 watch_id: watch_id.0,
                 canceled: true,
@@ -171,7 +178,7 @@ impl Conversation {
             Next::Denied { watch_id, refusal } => {
                 let status = status::denied(refusal);
                 self.audit.refused(|| json!({ "watch_id": watch_id.0 }), &status);
-                Ok(Some(WatchResponse {
+                Ok(Item::Ready(WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
                     watch_id: watch_id.0,
                     canceled: true,
@@ -179,38 +186,12 @@ impl Conversation {
                     ..WatchResponse::default()
                 }))
             }
-            Next::Progress { watch_id, revision } => Ok(Some(WatchResponse {
+            Next::Progress { watch_id, revision } => Ok(Item::Ready(WatchResponse {
                 header: Some(self.headers.at(revision)),
                 watch_id: watch_id.0,
                 ..WatchResponse::default()
             })),
-            Next::Stopping => Ok(None),
-        });
-        match told {
-            Ok(Some(response)) => Some(Ok(response)),
-            Ok(None) => Some(Err(status::stopped())),
-            Err(fatal) => Some(Err(status::of(Error::Fatal(fatal)))),
+            Next::Stopping => Err(status::stopped()),
         }
-    }
-
-    fn events(&self, delivery: &Delivery) -> Result<WatchResponse, Fatal> {
-        let events = delivery.events().map(|event| self.event(event, delivery.prev_kv));
-        let events = events.collect::<Result<Vec<_>, Fatal>>()?;
-        self.delivered.increment(events.len() as u64);
-        Ok(WatchResponse {
-            header: Some(self.headers.at(delivery.header_revision)),
-            watch_id: delivery.watch_id.0,
-            fragment: delivery.fragment,
-            events,
-            ..WatchResponse::default()
-        })
-    }
-
-    fn event(&self, event: &Event, with_previous: bool) -> Result<mvccpb::Event, Fatal> {
-        let r#type = if event.place.tombstone { EventType::Delete } else { EventType::Put };
-        let previous = if with_previous { self.stream.watches().previous(event)? } else { None };
-        let previous = previous.map(KeyValue::decode).transpose();
-        let prev_kv = previous.map_err(|error| Fatal(format!("a record does not decode: {error}")))?;
-        Ok(mvccpb::Event { r#type: r#type as i32, kv: Some(event.key_value()), prev_kv })
     }
 }

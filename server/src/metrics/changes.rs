@@ -1,12 +1,18 @@
 //! Counts changes of keys, and the events of sessions, locks, elections and the registry that
 //! follow from them. Every member applies, and so counts, all changes.
 
+use std::sync::Arc;
+
 use tenure_recipes::Root;
 use tenure_recipes::census::KeyEvent;
 use tenure_state::{Change, Previous};
 
 use super::{Counter, Registry};
 
+/// Maximum number of events that are counted on the caller's thread.
+const IN_PLACE_MAX: usize = 4_096;
+
+#[derive(Clone)]
 pub struct Changes {
     root: Root,
     puts: Counter,
@@ -32,7 +38,18 @@ impl Changes {
         }
     }
 
-    pub fn follow(&self, change: &Change) {
+    /// Counts the events of a change. Those of a large one are counted later, on a blocking thread.
+    pub fn follow(&self, change: &Arc<Change>) {
+        if change.events.len() <= IN_PLACE_MAX {
+            return self.count(change);
+        }
+
+        let counters = self.clone();
+        let change = change.clone();
+        tokio::task::spawn_blocking(move || counters.count(&change));
+    }
+
+    fn count(&self, change: &Change) {
         let mut deletions = 0;
         for event in &change.events {
             let came = !event.place.tombstone;

@@ -1,14 +1,15 @@
 //! Hashes of history, with which members and etcd's own tools compare data.
 
-use std::ops::ControlFlow;
+pub(super) mod walk;
+
 use std::sync::Arc;
 
 use tenure_data::checksum::{Checksum, Internal, Selection};
-use tenure_state::{Fatal, Place, Refusal, Revision, changed_by};
+use tenure_state::{Fatal, Refusal, Revision};
 
 use super::error::Error;
 use crate::raft::{Unavailable, View};
-use crate::simulation;
+use walk::{Users, Walk};
 
 /// Maximum number of attempts when compactions interfere.
 const TRIES: usize = 20;
@@ -55,29 +56,9 @@ pub(super) async fn above(view: Arc<View>, floor: Revision, upto: Revision) -> R
     let pin = view.pin(upto);
     let internal = if newest == Internal::Values && pin.is_none() { Internal::Nothing } else { newest };
     let selection = Selection { floor, upto, internal };
-    let hash = simulation::blocking(move || hash_records(&view, selection)).await;
-    drop(pin);
-    hash.map_err(|_| Fatal("the task that hashed the history ended early".into()))?
-}
 
-fn hash_records(view: &View, selection: Selection) -> Result<u32, Fatal> {
-    let mut sum = Checksum::begin();
-    let mut failure = None;
-    let end = Place::first_of(selection.upto.next());
-    view.store().scan(Place::first_of(Revision(0)), end, &mut |place, record| match selection.counts(
-        &view.machine(),
-        place,
-        &record,
-    ) {
-        Ok(false) => ControlFlow::Continue(()),
-        Ok(true) => {
-            sum.add(place, changed_by::without_user(&record));
-            ControlFlow::Continue(())
-        }
-        Err(fatal) => {
-            failure = Some(fatal);
-            ControlFlow::Break(())
-        }
-    })?;
-    failure.map_or(Ok(sum.value()), Err)
+    let walk = Walk::open(view, Revision(0), selection, Checksum::begin()).await?;
+    let (hash, _) = walk.finish(Users::Omitted).await?;
+    drop(pin);
+    Ok(hash)
 }

@@ -1,29 +1,91 @@
 //! Reads past changes from the store, for watchers that are too far behind for the changes in
 //! memory.
 
+mod large;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_state::internal::is_internal;
-use tenure_state::{Change, Event, Fatal, Interval, Place, Revision};
+use tenure_state::{Change, Event, Fatal, HistoryRequest, IndexedChange, Interval, Place, Revision};
 
+use crate::bulk;
+use crate::offload::Large;
 use crate::raft::View;
+use large::LARGE_EVENTS;
+pub use large::LargeChanges;
 
 /// Maximum number of records and bytes per read: about a millisecond.
 const RECORDS_AT_ONCE: usize = 512;
 const BYTES_AT_ONCE: usize = 512 << 10;
 
-/// Returns the changes of keys in `interval` since revision `from`, and the last revision that they
-/// cover. That is `upto`, or an earlier one if there is too much for one read. A revision is never
-/// split.
-pub fn read(
-    view: &View,
-    interval: &Interval,
-    from: Revision,
-    upto: Revision,
-) -> Result<(Vec<Arc<Change>>, Revision), Fatal> {
+/// Runs one step of a read of the store on a blocking thread.
+pub async fn step<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Fatal> + Send + 'static,
+) -> Result<T, Fatal> {
+    bulk::run(work).await.map_err(|error| Fatal(error.to_string()))?
+}
+
+/// Returns the first requested changes, and the last revision that they cover. A revision is never
+/// split. The caller must check afterwards that they were not compacted.
+pub async fn read(
+    view: &Arc<View>,
+    large: &LargeChanges,
+    request: &HistoryRequest,
+) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
+    let HistoryRequest { interval, from, upto, .. } = request.clone();
+    let found = if large.contains(from) {
+        Found::Large(from)
+    } else {
+        let view = view.clone();
+        step(move || read_small(&view, &interval, from, upto)).await?
+    };
+
+    match found {
+        Found::Small(changes, reached) => Ok((changes, reached)),
+        Found::Large(revision) => {
+            let change = large.get_or_load(revision, read_large(view.clone(), revision)).await?;
+            Ok((vec![change], revision))
+        }
+    }
+}
+
+enum Found {
+    Small(Vec<IndexedChange>, Revision),
+    /// The first change is too large for one step.
+    Large(Revision),
+}
+
+/// Reads all events of a revision, whatever their keys, so that all watchers can share them.
+async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, Fatal> {
+    let store = view.store().clone();
+    let scan = step(move || store.scanner(Place::first_of(revision), Place::first_of(revision.next())));
+    let mut state = Large::new((view, scan.await?, Vec::new()));
+
+    let mut more = true;
+    while more {
+        (state, more) = step(move || {
+            let (view, scan, events) = state.get_mut();
+            let all = Interval::From(Box::default());
+            let chunk = scan.chunk(LARGE_EVENTS, BYTES_AT_ONCE)?;
+            for (place, record) in &chunk.records {
+                events.extend(event(view, &all, *place, record)?);
+            }
+            Ok((state, chunk.next.is_some()))
+        })
+        .await?;
+    }
+
+    step(move || {
+        let (_, _, events) = state.into_inner();
+        Ok(Arc::new(Change { revision, events: events.into() }))
+    })
+    .await
+}
+
+fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<Found, Fatal> {
     let mut scan = view.store().scanner(Place::first_of(from), Place::first_of(upto.next()))?;
     let mut records = Vec::new();
     let reached = loop {
@@ -36,6 +98,9 @@ pub fn read(
             records.retain(|(place, _)| place.main < next.main);
             break Revision(next.main - 1);
         }
+        if records.len() >= LARGE_EVENTS {
+            return Ok(Found::Large(Revision(first)));
+        }
     };
     let mut changes = Vec::new();
     for revision in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
@@ -45,10 +110,10 @@ pub fn read(
         }
         if !events.is_empty() {
             let revision = Revision(revision[0].0.main);
-            changes.push(Arc::new(Change { revision, events: events.into_boxed_slice() }));
+            changes.push(IndexedChange::new(Arc::new(Change { revision, events: events.into() })));
         }
     }
-    Ok((changes, reached))
+    Ok(Found::Small(changes, reached))
 }
 
 fn event(view: &View, interval: &Interval, place: Place, record: &Bytes) -> Result<Option<Event>, Fatal> {
@@ -64,7 +129,5 @@ fn event(view: &View, interval: &Interval, place: Place, record: &Bytes) -> Resu
     }
     let begins = !place.tombstone && kv.version == 1;
     let previous = view.machine().previous(&kv.key, place.main, begins);
-    // Copied, because the original is a slice of a whole block and would keep that in memory.
-    let record = Bytes::copy_from_slice(record);
-    Ok(Some(Event { place, key: (&kv.key[..]).into(), record, previous }))
+    Ok(Some(Event { place, key: (&kv.key[..]).into(), record: record.clone(), previous }))
 }

@@ -3,19 +3,21 @@
 //! events. Each recipe knows what to do, and doing it twice has no effect. If a leader dies and
 //! misses something, its successor checks all keys when it takes over.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_recipes::{Failure, Primitives, Root};
-use tenure_state::{Event, Interval, Revision, WatchSpec};
+use tenure_state::{Delivery, Event, Interval, Revision, WatchSpec};
 use tokio::sync::watch;
 
 use super::primitives::LocalStore;
 use super::watches::{Next, WatchStream};
+use crate::offload::{self, Lane, Large};
 use crate::raft::Leadership;
+use crate::simulation;
 
 /// The reconciler's hooks for one recipe.
 pub struct Recipe {
@@ -38,11 +40,18 @@ pub type Recipes = &'static [Recipe];
 const PREFIX: &[u8] = b"/_tenure/";
 /// Maximum number of items reconciled at the same time.
 const UNDER_WAY_MAX: usize = 32;
+/// Maximum number of events that are examined on the runtime thread between two turns, and the
+/// number of events that cost as much as an item.
+const EVENTS_PER_TURN: usize = 512;
+const EVENTS_PER_ITEM: usize = 32;
+/// Maximum number of waiting sets of items. Beyond it, all keys are checked again.
+const BACKLOG_MAX: usize = 4_096;
 /// Keys per page when all keys are read.
 const PAGE: i64 = 1_000;
 /// Delay before a retry when the cluster did not answer.
 const PAUSE: Duration = Duration::from_millis(100);
 
+#[derive(Clone)]
 pub struct Reconciler {
     pub here: LocalStore,
     pub leadership: watch::Receiver<Leadership>,
@@ -52,9 +61,33 @@ pub struct Reconciler {
 /// An item to reconcile: the recipe's kind, and the string for `help`.
 type WorkItem = (&'static str, String);
 
+/// The items that wait to be reconciled.
+#[derive(Default)]
+struct Due {
+    /// From small changes. They go first, so that a lock's next waiter does not wait for the backlog.
+    recent: BTreeSet<WorkItem>,
+    /// From the check of all keys and from large changes.
+    backlog: VecDeque<BTreeSet<WorkItem>>,
+}
+
+impl Due {
+    /// Removes the next item that is not being reconciled.
+    fn take(&mut self, running: &BTreeSet<WorkItem>) -> Option<WorkItem> {
+        loop {
+            if let Some(item) = self.recent.iter().find(|item| !running.contains(*item)).cloned() {
+                return self.recent.take(&item);
+            }
+            match self.backlog.front_mut()?.pop_first() {
+                Some(item) => drop(self.recent.insert(item)),
+                None => drop(self.backlog.pop_front()),
+            }
+        }
+    }
+}
+
 impl Reconciler {
     /// Runs on every member, but works only on the leader.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
         if self.recipes.is_empty() {
             return;
         }
@@ -70,35 +103,53 @@ impl Reconciler {
 
     /// Reconciles items until the watch fails. The next call checks all keys again, so nothing is
     /// missed.
-    async fn serve(&mut self) {
-        let Some((stream, mut due)) = self.begin().await else { return };
-        let mut under_way: BTreeSet<WorkItem> = BTreeSet::new();
-        let mut helping = FuturesUnordered::new();
-        loop {
-            while helping.len() < UNDER_WAY_MAX {
-                let Some(thing) = due.iter().find(|thing| !under_way.contains(*thing)).cloned() else {
-                    break;
-                };
-                due.remove(&thing);
-                under_way.insert(thing.clone());
-                helping.push(self.reconcile(thing));
+    async fn serve(&self) {
+        let reconciler = self.clone();
+        let begun = offload::run(Lane::Urgent, async move { reconciler.begin().await });
+        let Some((stream, existing)) = begun.await else { return };
+
+        let mut due = Large::new(Due { backlog: [existing].into(), ..Due::default() });
+        let due = due.get_mut();
+        let mut running = BTreeSet::new();
+        let mut jobs = FuturesUnordered::new();
+        let mut work = 0;
+
+        while due.backlog.len() <= BACKLOG_MAX {
+            while jobs.len() < UNDER_WAY_MAX
+                && let Some(item) = due.take(&running)
+            {
+                running.insert(item.clone());
+                jobs.push(self.reconcile(item));
             }
+
             tokio::select! {
-                Some((thing, helped)) = helping.next() => {
-                    under_way.remove(&thing);
-                    if !helped {
-                        due.insert(thing);
+                Some((item, is_done)) = jobs.next() => {
+                    work += EVENTS_PER_ITEM;
+                    running.remove(&item);
+                    if !is_done {
+                        due.recent.insert(item);
                     }
                 }
                 next = stream.next() => match next {
+                    Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_TURN => {
+                        work += delivery.count();
+                        due.recent.extend(self.affected_by(&delivery));
+                    }
                     Ok(Next::Events(delivery)) => {
-                        for piece in &delivery.pieces {
-                            due.extend(self.affected(&piece.events().collect::<Vec<_>>()));
-                        }
+                        let reconciler = self.clone();
+                        let items = simulation::blocking(move || reconciler.affected_by(&delivery));
+                        let Ok(items) = items.await else { return };
+                        due.backlog.push_back(items);
                     }
                     Ok(Next::Progress { .. }) => {}
                     Ok(Next::Canceled { .. } | Next::Denied { .. } | Next::Stopping) | Err(_) => return,
                 }
+            }
+
+            // One task, so it need not queue behind bulk jobs.
+            if work >= EVENTS_PER_TURN {
+                work = 0;
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -133,6 +184,10 @@ impl Reconciler {
         Some((stream, things))
     }
 
+    fn affected_by(&self, delivery: &Delivery) -> BTreeSet<WorkItem> {
+        delivery.pieces.iter().flat_map(|piece| self.affected(&piece.events().collect::<Vec<_>>())).collect()
+    }
+
     /// Returns the items to reconcile after a revision.
     fn affected(&self, events: &[&Event]) -> BTreeSet<WorkItem> {
         let mut things = BTreeSet::new();
@@ -161,7 +216,7 @@ impl Reconciler {
         let here = self.here.clone();
         async move {
             let Some(help) = help else { return (thing, true) };
-            match help(here, thing.1.clone()).await {
+            match offload::run(Lane::Bulk, help(here, thing.1.clone())).await {
                 Ok(()) => (thing, true),
                 Err(failure) => {
                     tracing::debug!(kind = thing.0, name = thing.1, %failure, "could not see to what is due yet");
@@ -211,6 +266,18 @@ fn name_prefix(key: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recent_items_precede_the_backlog_and_running_ones_wait() {
+        let items =
+            |names: &str| names.chars().map(|name| ("lock", name.to_string())).collect::<BTreeSet<_>>();
+        let mut due = Due { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
+        let mut drain =
+            |running| std::iter::from_fn(|| due.take(&items(running))).map(|item| item.1).collect::<String>();
+
+        assert_eq!(drain("a"), "zbc");
+        assert_eq!(drain(""), "a");
+    }
 
     #[test]
     fn keys_are_told_apart_by_kind_and_name() {

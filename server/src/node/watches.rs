@@ -5,27 +5,41 @@
 //! A change of users or roles wakes all streams. Before it delivers anything else, each one cancels
 //! the watchers that its user may no longer have.
 
-use std::collections::BTreeMap;
+mod stream;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_proto::internal::Author;
 use tenure_state::{
-    AuthRefusal, Change, CreateError, Created, Delivery, Effect, Event, Fatal, HistoryRequest, Limits,
-    Previous, Pull, Records, Revision, StreamId, WatchId, WatchSpec, WatchStats, Watchers,
+    AuthRefusal, Change, Delivery, Effect, Limits, Revision, StreamId, WatchId, WatchStats, Watchers,
 };
 use tokio::sync::{Notify, watch};
 
-use super::history;
+use super::history::LargeChanges;
+use crate::bulk;
 use crate::planted::{self, Bug};
 use crate::raft::View;
+pub use stream::WatchStream;
+
+/// Number of events or watchers that are examined per step, and of streams that are woken.
+const WORK_PER_STEP: usize = 8_192;
+const WAKES_PER_STEP: usize = 256;
+/// Number of watchers that are removed per step.
+const REMOVALS_PER_STEP: usize = 512;
+/// Number of changes that may wait to be matched before [`Watches::room`] waits.
+const BACKLOG_MAX: usize = 256;
 
 #[derive(Clone)]
 pub struct Watches {
     view: Arc<View>,
     hub: Arc<Mutex<Hub>>,
+    large: Arc<LargeChanges>,
+    /// Notified when the hub has work left for the task.
+    unfinished: Arc<Notify>,
     /// Number of changes of users and roles so far.
     auth_changes: Arc<watch::Sender<u64>>,
 }
@@ -33,16 +47,40 @@ pub struct Watches {
 struct Hub {
     watchers: Watchers,
     wakers: BTreeMap<StreamId, Arc<Notify>>,
+    to_wake: VecDeque<StreamId>,
+    /// Set if all streams are to be woken after those.
+    wake_all: bool,
+    /// Dropped streams that still have watchers.
+    closing: Vec<StreamId>,
+    /// What may be done until the task's next step. It spans changes, as apply passes many at once.
+    work_left: usize,
+    wakes_left: usize,
     stopping: bool,
 }
 
 impl Hub {
-    fn wake(&self, streams: &[StreamId]) {
-        for stream in streams {
-            if let Some(waker) = self.wakers.get(stream) {
-                waker.notify_one();
-            }
+    /// Matches changes and wakes streams as far as the current step allows. Returns true if work remains.
+    fn advance(&mut self) -> bool {
+        self.to_wake.extend(self.watchers.advance(&mut self.work_left));
+        if self.to_wake.is_empty() && std::mem::take(&mut self.wake_all) {
+            self.to_wake.extend(self.wakers.keys());
         }
+
+        let count = self.to_wake.len().min(self.wakes_left);
+        self.wakes_left -= count;
+        for waker in self.to_wake.drain(..count).filter_map(|stream| self.wakers.get(&stream)) {
+            waker.notify_one();
+        }
+
+        self.watchers.backlog() > 0 || !self.to_wake.is_empty() || self.wake_all || !self.closing.is_empty()
+    }
+
+    /// Begins a new step. Returns true if work remains after it.
+    fn step(&mut self) -> bool {
+        self.work_left = WORK_PER_STEP;
+        self.wakes_left = WAKES_PER_STEP;
+        self.closing.pop_if(|stream| self.watchers.close_stream_partly(*stream, REMOVALS_PER_STEP));
+        self.advance()
     }
 }
 
@@ -76,36 +114,51 @@ impl Watches {
         };
         let limits = Limits { ring_bytes: recent_bytes_max, ..Limits::default() };
         let watchers = Watchers::new(limits, current, compacted);
+        let hub = Hub {
+            watchers,
+            wakers: BTreeMap::new(),
+            to_wake: VecDeque::new(),
+            wake_all: false,
+            closing: Vec::new(),
+            work_left: WORK_PER_STEP,
+            wakes_left: WAKES_PER_STEP,
+            stopping: false,
+        };
+
         Watches {
             view,
-            hub: Arc::new(Mutex::new(Hub { watchers, wakers: BTreeMap::new(), stopping: false })),
+            hub: Arc::new(Mutex::new(hub)),
+            large: Arc::default(),
+            unfinished: Arc::default(),
             auth_changes: Arc::default(),
+        }
+    }
+
+    /// Changes the hub, and leaves to the task what does not fit into the current step.
+    fn update(&self, change: impl FnOnce(&mut Hub)) {
+        let mut hub = self.hub.lock();
+        change(&mut hub);
+        if hub.advance() {
+            self.unfinished.notify_one();
         }
     }
 
     /// Applies the effects of commands, in log order.
     pub fn follow(&self, effect: Effect) {
-        if effect == Effect::AuthChanged {
-            return self.auth_changed();
-        }
-        let hub = &mut *self.hub.lock();
         match effect {
             Effect::Changed(change) => {
                 let change = match planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0 {
                     true => Arc::new(Change { revision: change.revision, events: Box::default() }),
                     false => change,
                 };
-                for stream in hub.watchers.publish(change) {
-                    if let Some(waker) = hub.wakers.get(stream) {
-                        waker.notify_one();
-                    }
-                }
+                self.large.keep(&change);
+                self.update(|hub| hub.watchers.enqueue(change));
             }
-            Effect::Compacted { revision, .. } => hub.watchers.compacted(revision),
+            Effect::Compacted { revision, .. } => self.hub.lock().watchers.compacted(revision),
             Effect::RevisionRaised { revision } => {
-                let streams = hub.watchers.skip_to(revision).to_vec();
-                hub.wake(&streams);
+                self.update(|hub| hub.to_wake.extend(hub.watchers.skip_to(revision)));
             }
+            Effect::AuthChanged => self.auth_changed(),
             Effect::InternalCompacted { .. }
             | Effect::LeaseGranted { .. }
             | Effect::LeaseCheckpointed { .. }
@@ -113,9 +166,17 @@ impl Watches {
             | Effect::ExpiryDropped { .. }
             | Effect::AlarmRaised(_)
             | Effect::AlarmCleared(_)
-            | Effect::AuthChanged
             | Effect::MemberPublished { .. }
             | Effect::MembersChanged { .. } => {}
+        }
+    }
+
+    /// Waits until few changes wait to be matched. Nothing else bounds their number.
+    pub async fn room(&self) {
+        while self.hub.lock().watchers.backlog() > BACKLOG_MAX {
+            // The task does not run yet while the log is replayed.
+            self.hub.lock().step();
+            tokio::task::yield_now().await;
         }
     }
 
@@ -123,8 +184,7 @@ impl Watches {
     fn auth_changed(&self) {
         self.auth_changes.send_modify(|changes| *changes += 1);
         if self.view.auth_enabled() {
-            let hub = self.hub.lock();
-            hub.wakers.values().for_each(|waker| waker.notify_one());
+            self.update(|hub| hub.wake_all = true);
         }
     }
 
@@ -141,190 +201,66 @@ impl Watches {
             let machine = self.view.machine();
             (machine.revision(), machine.compacted())
         };
-        let hub = &mut *self.hub.lock();
-        for stream in hub.watchers.restored(current, compacted) {
-            if let Some(waker) = hub.wakers.get(stream) {
-                waker.notify_one();
-            }
-        }
+        self.update(|hub| hub.to_wake.extend(hub.watchers.restored(current, compacted)));
     }
 
     /// Opens a stream for a user. The cluster itself has no `author`.
     pub fn open(&self, author: Option<Author>) -> WatchStream {
-        let waker = Arc::new(Notify::new());
-        let mut hub = self.hub.lock();
-        let id = hub.watchers.open_stream();
-        hub.wakers.insert(id, waker.clone());
-        drop(hub);
-        let checked = AtomicU64::new(*self.auth_changes.borrow());
-        WatchStream { watches: self.clone(), id, waker, author, checked, denied: Mutex::default() }
+        WatchStream::open(self.clone(), author)
     }
 
-    /// Runs the task that reports progress to idle watchers that requested it.
-    pub async fn tell_progress(self, interval: Duration) {
+    /// Runs the task that finishes the hub's work, reports progress every `interval` to idle
+    /// watchers that requested it, and frees large changes.
+    pub async fn run(self, interval: Duration) {
+        tokio::join!(self.finish_work(), self.report_progress(interval), self.large.free_unused());
+    }
+
+    async fn finish_work(&self) {
         loop {
-            tokio::time::sleep(interval).await;
-            let hub = &mut *self.hub.lock();
-            for (stream, waker) in &hub.wakers {
-                if hub.watchers.tick_progress(*stream) {
-                    waker.notify_one();
-                }
+            self.unfinished.notified().await;
+            // It does not queue behind bulk jobs, because all watchers wait for it.
+            while self.hub.lock().step() {
+                tokio::task::yield_now().await;
             }
         }
+    }
+
+    async fn report_progress(&self, interval: Duration) {
+        loop {
+            tokio::time::sleep(interval).await;
+            for slots in self.slots() {
+                self.update(|hub| hub.to_wake.extend(hub.watchers.tick_progress_of(slots)));
+                bulk::turn().await;
+            }
+        }
+    }
+
+    /// Divides the watchers into steps.
+    fn slots(&self) -> impl Iterator<Item = Range<u32>> + use<> {
+        let end = self.hub.lock().watchers.slots();
+        (0..end).step_by(WORK_PER_STEP).map(move |start| start..end.min(start + WORK_PER_STEP as u32))
     }
 
     /// Ends all streams.
     pub fn stop(&self) {
         let mut hub = self.hub.lock();
         hub.stopping = true;
-        let all: Vec<StreamId> = hub.wakers.keys().copied().collect();
-        hub.wake(&all);
+        hub.wakers.values().for_each(|waker| waker.notify_one());
     }
 
+    /// Examines every watcher. Call it on a blocking thread.
     pub fn stats(&self) -> WatchStats {
-        self.hub.lock().watchers.stats()
+        let mut stats = WatchStats { streams: self.hub.lock().wakers.len(), ..WatchStats::default() };
+        for slots in self.slots() {
+            let hub = self.hub.lock();
+            hub.watchers.add_stats(slots, &mut stats);
+            MutexGuard::unlock_fair(hub);
+        }
+        stats
     }
 
     /// Returns the latest revision that the watchers have received.
     pub fn current(&self) -> Revision {
         self.hub.lock().watchers.current()
-    }
-
-    /// Returns the record that an event replaced. Returns `None` if there was none, or if the
-    /// revision before the event is compacted.
-    pub fn previous(&self, event: &Event) -> Result<Option<bytes::Bytes>, Fatal> {
-        if event.place.revision() <= self.view.machine().floors().of(&event.key) {
-            return Ok(None);
-        }
-        match &event.previous {
-            Previous::Nothing => Ok(None),
-            Previous::Record(record) => Ok(Some(record.clone())),
-            Previous::At(place) => self.view.store().record(*place),
-        }
-    }
-}
-
-/// Stream of one client with its watchers. Dropping it closes the stream.
-pub struct WatchStream {
-    watches: Watches,
-    id: StreamId,
-    waker: Arc<Notify>,
-    author: Option<Author>,
-    /// Number of changes of users and roles after which the watchers were last checked.
-    checked: AtomicU64,
-    /// Watchers that were cancelled by such a check and are not reported yet.
-    denied: Mutex<Vec<(WatchId, AuthRefusal)>>,
-}
-
-impl WatchStream {
-    pub fn create(&self, spec: &WatchSpec) -> Result<Created, CreateError> {
-        {
-            let machine = self.watches.view.machine();
-            let access = machine.access(self.author.as_ref());
-            access.and_then(|access| access.read(&spec.interval)).map_err(CreateError::Denied)?;
-        }
-        self.watches.hub.lock().watchers.create(self.id, spec)
-    }
-
-    /// Returns whether users or roles have changed since the watchers were last checked.
-    fn permissions_changed(&self) -> bool {
-        let changes = *self.watches.auth_changes.borrow();
-        self.author.is_some() && self.checked.load(Ordering::Relaxed) != changes
-    }
-
-    /// Cancels the watchers that the stream's user may no longer have, if users or roles have
-    /// changed since the last check.
-    fn check_permissions(&self) {
-        if !self.permissions_changed() {
-            return;
-        }
-        self.checked.store(*self.watches.auth_changes.borrow(), Ordering::Relaxed);
-        let watching = self.watches.hub.lock().watchers.intervals(self.id);
-        let mut denied = Vec::new();
-        {
-            let machine = self.watches.view.machine();
-            let access = machine.access(self.author.as_ref());
-            for (watch_id, interval) in watching {
-                if let Err(refusal) = access.and_then(|access| access.read(&interval)) {
-                    denied.push((watch_id, refusal));
-                }
-            }
-        }
-        let mut hub = self.watches.hub.lock();
-        denied.retain(|(watch_id, _)| hub.watchers.cancel(self.id, *watch_id));
-        self.denied.lock().extend(denied);
-    }
-
-    /// Cancels a watcher. Returns false if it does not exist.
-    pub fn cancel(&self, id: WatchId) -> bool {
-        self.watches.hub.lock().watchers.cancel(self.id, id)
-    }
-
-    /// Requests a progress report, which is sent once all watchers of the stream have caught up.
-    pub fn request_progress(&self) {
-        self.watches.hub.lock().watchers.progress_request(self.id);
-    }
-
-    pub fn watches(&self) -> &Watches {
-        &self.watches
-    }
-
-    /// Waits for the next message to send. Cancel-safe.
-    pub async fn next(&self) -> Result<Next, Fatal> {
-        loop {
-            self.check_permissions();
-            if let Some((watch_id, refusal)) = self.denied.lock().pop() {
-                return Ok(Next::Denied { watch_id, refusal });
-            }
-            let pull = {
-                let mut hub = self.watches.hub.lock();
-                if hub.stopping {
-                    return Ok(Next::Stopping);
-                }
-                // Compared under the lock, because events after a change of permissions arrive
-                // under it too.
-                if self.permissions_changed() {
-                    continue;
-                }
-                hub.watchers.pull(self.id)
-            };
-            match pull {
-                Pull::Events(delivery) => return Ok(Next::Events(delivery)),
-                Pull::Canceled { watch_id, compact_revision } => {
-                    return Ok(Next::Canceled { watch_id, compact_revision });
-                }
-                Pull::Progress { watch_id, header_revision } => {
-                    return Ok(Next::Progress { watch_id, revision: header_revision });
-                }
-                Pull::NeedHistory(request) => {
-                    self.read_history(&request)?;
-                    tokio::task::yield_now().await;
-                }
-                Pull::Again => tokio::task::yield_now().await,
-                Pull::Idle => self.waker.notified().await,
-            }
-        }
-    }
-
-    fn read_history(&self, request: &HistoryRequest) -> Result<(), Fatal> {
-        let view = &self.watches.view;
-        let (changes, reached) = history::read(view, &request.interval, request.from, request.upto)?;
-        let compacted = view.machine().floor(&request.interval);
-        let mut hub = self.watches.hub.lock();
-        if request.from < compacted {
-            // Part of what was read may already be removed.
-            hub.watchers.history_compacted(request, compacted);
-        } else {
-            hub.watchers.history(request, reached, &changes);
-        }
-        Ok(())
-    }
-}
-
-impl Drop for WatchStream {
-    fn drop(&mut self) {
-        let mut hub = self.watches.hub.lock();
-        hub.watchers.close_stream(self.id);
-        hub.wakers.remove(&self.id);
     }
 }

@@ -50,6 +50,6 @@ pub use records::{Fatal, Records};
 pub use revision::{Place, Revision};
 pub use scan::{Scan, Step};
 pub use watchers::{
-    CreateError, Created, Delivery, HistoryRequest, Limits, Piece, Pull, StreamId, WatchId, WatchSpec,
-    WatchStats, Watchers,
+    CreateError, Created, Delivery, HistoryRequest, IndexedChange, Limits, Piece, Pull, StreamId, WatchId,
+    WatchSpec, WatchStats, Watchers,
 };

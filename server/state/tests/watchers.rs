@@ -626,6 +626,35 @@ fn one_pull_looks_at_a_bounded_number_of_events() {
     assert_eq!(hub.pull(stream), "idle");
 }
 
+#[test]
+fn compaction_of_one_interval_cancels_no_watcher_of_another() {
+    let mut hub = Hub::new(SMALL);
+    hub.happen(&[Put("b")]);
+    hub.happen_often("a", 8);
+    let stream = hub.watch(from(2, key("a")));
+    let (request, _) = hub.pull_request(stream);
+    hub.hub.history_compacted(&request, Revision(4));
+
+    let other = hub.watch(from(2, key("b")));
+    assert_eq!(hub.drain(other), ["0@10: 2+b"]);
+}
+
+#[test]
+fn large_change_takes_many_steps_and_progress_waits_for_it() {
+    let mut hub = Hub::new(SMALL);
+    let stream = hub.watch(key("b"));
+    let ops: Vec<_> = (0..10_000).map(|_| Delete("a")).chain([Delete("b")]).collect();
+    hub.hub.enqueue(change(2, &ops));
+    assert!(hub.hub.progress_request(stream));
+
+    for _ in 0..100 {
+        assert_eq!(hub.hub.advance(&mut 100), []);
+        assert_eq!(hub.pull(stream), "idle");
+    }
+    assert_eq!(hub.hub.advance(&mut 100), [stream]);
+    assert_eq!(hub.drain(stream), ["0@2: 2-b", "-1@2"]);
+}
+
 // Progress.
 
 #[test]

@@ -24,6 +24,10 @@ const KEYS: [&str; 6] = ["a", "aa", "ab", "b", "ba", "c"];
 enum Step {
     /// Changes keys, given by their numbers. The value tells whether the key is deleted.
     Happen(BTreeMap<usize, bool>),
+    /// Does the same, but leaves the change in the backlog.
+    Enqueue(BTreeMap<usize, bool>),
+    /// Processes the backlog with this credit.
+    Advance(usize),
     Open,
     /// Creates a watcher on a stream. Its start revision, if any, is relative to the current one.
     Create(usize, WatchSpec, Option<i64>),
@@ -74,7 +78,9 @@ fn step() -> impl Strategy<Value = Step> {
     let stream = 0..3usize;
     let start = prop_oneof![2 => Just(None), 5 => (-20..1i64).prop_map(Some), 1 => (1..5i64).prop_map(Some)];
     prop_oneof![
-        12 => ops().prop_map(Step::Happen),
+        5 => ops().prop_map(Step::Happen),
+        7 => ops().prop_map(Step::Enqueue),
+        12 => (1..6usize).prop_map(Step::Advance),
         2 => Just(Step::Open),
         4 => (stream.clone(), spec(), start).prop_map(|(stream, spec, start)| Step::Create(stream, spec, start)),
         1 => (stream.clone(), -1..5i64).prop_map(|(stream, id)| Step::Cancel(stream, id)),
@@ -157,6 +163,10 @@ impl World {
                 previous: Previous::Nothing,
             }
         };
+        // Transactions change keys in any order.
+        let mut ops = Vec::from_iter(ops);
+        let shift = self.history.len() % ops.len();
+        ops.rotate_left(shift);
         let change = Arc::new(Change { revision, events: ops.into_iter().enumerate().map(event).collect() });
         self.history.push(change.clone());
         change
@@ -170,6 +180,11 @@ impl World {
                 let woken = self.hub.publish(change).to_vec();
                 self.wake(woken);
             }
+            Step::Enqueue(ops) => {
+                let change = self.record(ops);
+                self.hub.enqueue(change);
+            }
+            Step::Advance(credit) => self.advance(credit),
             Step::Open if self.streams.len() < 3 => self.streams.push(self.hub.open_stream()),
             Step::Open => {}
             Step::Create(number, spec, start) => {
@@ -228,6 +243,11 @@ impl World {
         }
     }
 
+    fn advance(&mut self, mut credit: usize) {
+        let woken = self.hub.advance(&mut credit).to_vec();
+        self.wake(woken);
+    }
+
     fn wake(&mut self, woken: Vec<StreamId>) {
         let once: BTreeSet<_> = woken.iter().collect();
         assert_eq!(once.len(), woken.len(), "woken twice by one change");
@@ -282,7 +302,7 @@ impl World {
                 }
             }
             Pull::Progress { watch_id, header_revision } => {
-                assert_eq!(header_revision, now);
+                assert!((now.0 - self.hub.backlog() as i64..=now.0).contains(&header_revision.0));
                 let it = self.expected.get_mut(&(stream, watch_id)).unwrap();
                 assert!(it.spec.progress_notify);
                 it.told_up_to(&self.history, header_revision);
@@ -335,6 +355,7 @@ impl World {
     /// Lets all due streams pull until they are idle, and checks that every watcher has received
     /// everything.
     fn settle(&mut self) {
+        self.advance(usize::MAX);
         loop {
             while let Some(stream) = self.due.first().copied() {
                 assert!((0..100_000).any(|_| !self.pull(stream)), "a stream never comes to the end");

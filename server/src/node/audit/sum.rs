@@ -5,17 +5,12 @@
 use std::sync::Arc;
 
 use tenure_data::checksum::{Checksum, Internal, Selection};
-use tenure_disk::store::Scan;
 use tenure_proto::internal::history_sum_response::Outcome as Wire;
 use tenure_proto::internal::{HistorySum, HistorySumRequest, HistorySumResponse};
-use tenure_state::{Fatal, Place, Revision};
+use tenure_state::{Fatal, Revision};
 
-use crate::raft::{Pin, View};
-use crate::simulation;
-
-/// Maximum number of records and bytes per read.
-const RECORDS_AT_ONCE: usize = 1_024;
-const BYTES_AT_ONCE: usize = 1 << 20;
+use crate::node::hash::walk::{Users, Walk};
+use crate::raft::View;
 
 /// Range of the checksum: changes with `after` < revision <= `upto`. At or below `floor`, a change
 /// counts only if it is still its key's value at `upto`.
@@ -95,7 +90,9 @@ pub async fn of(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
     }
     let mut sum = Checksum::begin();
     sum.add_bytes(&auth.unwrap_or_default());
-    let pin = match (window.internal_values, view.machine().floors().internal) {
+    // Read first: the machine must not be locked while a pin is taken.
+    let internal_floor = view.machine().floors().internal;
+    let _pin = match (window.internal_values, internal_floor) {
         (false, Revision(0)) => None,
         // The leader sent this request before it knew that history of internal keys is compacted.
         // What it counts is no longer here.
@@ -105,58 +102,26 @@ pub async fn of(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
             pinned => pinned,
         },
     };
-    let after = Place::first_of(window.after.next());
-    let scan = view.store().scanner(after, Place::first_of(window.upto.next()))?;
+    let selection = Selection {
+        floor: window.floor,
+        upto: window.upto,
+        internal: if window.internal_values { Internal::Values } else { Internal::History },
+    };
+    let walk = Walk::open(view.clone(), window.after.next(), selection, sum).await?;
     // Checked after the scan has taken its snapshot: if the floor has not risen by now, the
     // snapshot has everything above it.
     let compacted = view.machine().compacted();
     if compacted > window.floor {
         return Ok(Outcome::Compacted(compacted));
     }
-    let selection = Selection {
-        floor: window.floor,
-        upto: window.upto,
-        internal: if window.internal_values { Internal::Values } else { Internal::History },
-    };
-    let mut walk = Walk { view: view.clone(), selection, scan, sum, records: 0, _pin: pin };
-    loop {
-        let step = simulation::blocking(move || walk.step().map(|more| (walk, more))).await;
-        let (walked, more) = step.map_err(|_| Fatal("a step of the audit ended early".into()))??;
-        walk = walked;
-        if !more {
-            break;
-        }
-    }
+    let (hash, records) = walk.finish(Users::Included).await?;
     // The keys' values at the end of the window are known only while that revision is not
     // compacted.
     let compacted = view.machine().compacted();
     if compacted > window.upto {
         return Ok(Outcome::Compacted(compacted));
     }
-    Ok(Outcome::Sum(HistorySum { hash: walk.sum.value(), records: walk.records }))
-}
-
-struct Walk {
-    view: Arc<View>,
-    selection: Selection,
-    scan: Scan,
-    sum: Checksum,
-    records: u64,
-    _pin: Option<Pin>,
-}
-
-impl Walk {
-    /// Processes one chunk. Returns whether there is more.
-    fn step(&mut self) -> Result<bool, Fatal> {
-        let chunk = self.scan.chunk(RECORDS_AT_ONCE, BYTES_AT_ONCE)?;
-        for (place, record) in chunk.records {
-            if self.selection.counts(&self.view.machine(), place, &record)? {
-                self.sum.add(place, &record);
-                self.records += 1;
-            }
-        }
-        Ok(chunk.next.is_some())
-    }
+    Ok(Outcome::Sum(HistorySum { hash, records }))
 }
 
 #[cfg(test)]
@@ -170,6 +135,8 @@ mod tests {
     use tenure_proto::internal::{AuthChange, Command, LevelRaise, UserAdd};
     use tenure_state::level::AUTH;
     use tenure_state::{Machine, Position, Records, Write};
+
+    use tenure_state::Place;
 
     use super::*;
 

@@ -135,6 +135,8 @@ impl Watchers {
         let watcher = self.watchers.get_mut(slot).expect("it was just made");
         let stream = self.streams.get_mut(id.slot).expect("it was just seen");
         stream.watchers.insert(watch_id, slot);
+        stream.latest_start = stream.latest_start.max(spec.start);
+        self.slots = self.slots.max(slot + 1);
         if watcher.state != State::Synced {
             stream.queue(slot, watcher);
         }

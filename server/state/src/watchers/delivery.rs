@@ -1,7 +1,9 @@
 //! The events of one response. They refer to changes that all watchers share.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use super::runs::IndexedChange;
 use super::watcher::Watcher;
 use super::{Limits, WatchId};
 use crate::change::{Change, Event, Previous};
@@ -15,6 +17,8 @@ pub struct Delivery {
     pub header_revision: Revision,
     /// The watcher wants the replaced values.
     pub prev_kv: bool,
+    /// The watcher accepts fragments.
+    pub may_split: bool,
     /// The rest of the response follows.
     pub fragment: bool,
     pub pieces: Vec<Piece>,
@@ -24,39 +28,54 @@ impl Delivery {
     pub fn events(&self) -> impl Iterator<Item = &Event> {
         self.pieces.iter().flat_map(Piece::events)
     }
+
+    /// Returns the number of events without visiting them.
+    pub fn count(&self) -> usize {
+        self.pieces.iter().map(Piece::count).sum()
+    }
+
+    /// Removes the first `count` events and returns them. They are a fragment if any remain.
+    pub fn take_front(&mut self, mut count: usize) -> Delivery {
+        let mut whole = 0;
+        while let Some(piece) = self.pieces.get(whole).filter(|piece| piece.count() <= count) {
+            count -= piece.count();
+            whole += 1;
+        }
+
+        let mut pieces: Vec<Piece> = self.pieces.drain(..whole).collect();
+        pieces.extend(self.pieces.first_mut().filter(|_| count > 0).map(|piece| piece.take_front(count)));
+        Delivery { pieces, fragment: self.fragment || !self.pieces.is_empty(), ..*self }
+    }
+
+    /// Returns the number of leading events whose estimated size is below `bytes_max`.
+    pub fn fitting(&self, bytes_max: usize) -> usize {
+        let mut bytes = 0;
+        let fits = |event: &&Event| {
+            bytes += wire_size(event, self.prev_kv);
+            bytes < bytes_max
+        };
+        self.events().take_while(fits).count()
+    }
 }
 
 /// The events of one change that match a watcher. Never empty.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Piece {
     change: Arc<Change>,
-    picked: Picked,
-}
-
-/// Indexes into the change's events, ascending.
-#[derive(Clone, Debug, PartialEq)]
-enum Picked {
-    All,
-    Some(Box<[u32]>),
+    /// Positions in the change's events, ascending. The first range needs no allocation.
+    first: Range<usize>,
+    rest: Vec<Range<usize>>,
 }
 
 impl Piece {
     /// Selects the events of a change that match a watcher, or returns `None`.
-    pub(super) fn pick(change: &Arc<Change>, interval: &Interval, watcher: &Watcher) -> Option<Piece> {
-        let wanted = |event: &Event| watcher.wants(event) && interval.contains(&event.key);
-        let picked = match &*change.events {
-            [event] => wanted(event).then_some(Picked::All)?,
-            events => {
-                let places = |(place, event)| wanted(event).then_some(place);
-                let some: Box<[u32]> = (0..).zip(events).filter_map(places).collect();
-                match some.len() {
-                    0 => return None,
-                    all if all == events.len() => Picked::All,
-                    _ => Picked::Some(some),
-                }
-            }
-        };
-        Some(Piece { change: change.clone(), picked })
+    pub(super) fn pick(indexed: &IndexedChange, interval: &Interval, watcher: &Watcher) -> Option<Piece> {
+        Piece::of(&indexed.change, indexed.find(interval, watcher.operations.kinds))
+    }
+
+    fn of(change: &Arc<Change>, ranges: impl IntoIterator<Item = Range<usize>>) -> Option<Piece> {
+        let mut ranges = ranges.into_iter().filter(|range| !range.is_empty());
+        Some(Piece { first: ranges.next()?, rest: ranges.collect(), change: change.clone() })
     }
 
     pub fn revision(&self) -> Revision {
@@ -64,26 +83,28 @@ impl Piece {
     }
 
     pub fn events(&self) -> impl Iterator<Item = &Event> {
-        self.places().map(|place| &self.change.events[place as usize])
+        self.ranges().flat_map(|range| &self.change.events[range])
     }
 
-    /// Estimates the size of the response on the wire.
-    fn wire_size(&self, prev_kv: bool) -> usize {
-        self.events().map(|event| wire_size(event, prev_kv)).sum()
+    fn count(&self) -> usize {
+        self.ranges().map(|range| range.len()).sum()
     }
 
-    /// Splits off a piece with these events; `None` if there are none.
-    fn only(&self, places: &mut Vec<u32>) -> Option<Piece> {
-        let some: Box<[u32]> = std::mem::take(places).into();
-        (!some.is_empty()).then(|| Piece { change: self.change.clone(), picked: Picked::Some(some) })
-    }
-
-    fn places(&self) -> impl Iterator<Item = u32> {
-        let (all, some): (u32, &[u32]) = match &self.picked {
-            Picked::All => (self.change.events.len() as u32, &[]),
-            Picked::Some(some) => (0, some),
+    /// Removes the first `count` events, which must be some but not all, and returns them.
+    fn take_front(&mut self, mut count: usize) -> Piece {
+        let split = |range: Range<usize>| {
+            let taken = count.min(range.len());
+            count -= taken;
+            (range.start..range.start + taken, range.start + taken..range.end)
         };
-        (0..all).chain(some.iter().copied())
+        let (front, back): (Vec<_>, Vec<_>) = self.ranges().map(split).unzip();
+
+        *self = Piece::of(&self.change, back).expect("some events remain");
+        Piece::of(&self.change, front).expect("some events are taken")
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        std::iter::once(&self.first).chain(&self.rest).cloned()
     }
 }
 
@@ -119,44 +140,14 @@ impl Batch {
     }
 
     /// Adds the events of a change that match the watcher.
-    pub fn look(&mut self, change: &Arc<Change>, interval: &Interval, watcher: &Watcher) {
+    pub fn look(&mut self, change: &IndexedChange, interval: &Interval, watcher: &Watcher) {
         let Some(piece) = Piece::pick(change, interval, watcher) else { return };
-        self.bytes += piece.wire_size(watcher.operations.prev_kv);
+        for event in piece.events() {
+            self.bytes += wire_size(event, watcher.operations.prev_kv);
+            if self.bytes >= self.bytes_max {
+                break;
+            }
+        }
         self.pieces.push(piece);
     }
-}
-
-/// Converts the collected events to a response, or to several fragments if it is too large and may
-/// be split. An event is never split.
-pub(super) fn responses(
-    watcher: &Watcher,
-    header_revision: Revision,
-    pieces: Vec<Piece>,
-    fragment_bytes: usize,
-) -> Vec<Delivery> {
-    let prev_kv = watcher.operations.prev_kv;
-    let response =
-        |fragment, pieces| Delivery { watch_id: watcher.id, header_revision, prev_kv, fragment, pieces };
-    let size = || pieces.iter().map(|piece| piece.wire_size(prev_kv)).sum::<usize>();
-    if !watcher.operations.fragment || size() < fragment_bytes {
-        return vec![response(false, pieces)];
-    }
-
-    let (mut responses, mut filled, mut room) = (Vec::new(), Vec::new(), fragment_bytes);
-    for piece in &pieces {
-        let mut places = Vec::new();
-        for place in piece.places() {
-            let size = wire_size(&piece.change.events[place as usize], prev_kv);
-            if size >= room && !(filled.is_empty() && places.is_empty()) {
-                filled.extend(piece.only(&mut places));
-                responses.push(response(true, std::mem::take(&mut filled)));
-                room = fragment_bytes;
-            }
-            places.push(place);
-            room = room.saturating_sub(size);
-        }
-        filled.extend(piece.only(&mut places));
-    }
-    responses.push(response(false, filled));
-    responses
 }

@@ -78,8 +78,16 @@ impl Index {
         &self.groups.get(group.0).expect("a watcher's group is there").interval
     }
 
-    /// Returns the watchers that a change matches.
-    pub fn matches(&mut self, change: &Change) -> Matches<'_> {
+    /// Returns the watchers that a change matches, and adds the work of finding and marking them to
+    /// `cost`. Returns `None` if either exceeds `cost_max`.
+    pub fn matches(&mut self, change: &Change, cost_max: usize, cost: &mut usize) -> Option<Matches<'_>> {
+        const COMPARISONS_PER_LOOKUP: usize = 16;
+        let comparisons = self.others.len() + self.prefix_lengths.len();
+        let lookups = change.events.len() * (1 + comparisons / COMPARISONS_PER_LOOKUP);
+        if lookups > cost_max {
+            return None;
+        }
+
         self.concerned.clear();
         for event in &change.events {
             let key: &[u8] = &event.key;
@@ -103,7 +111,11 @@ impl Index {
                 }
             }
         }
-        Matches { groups: &self.groups, list: &self.concerned }
+
+        let groups = self.concerned.iter().filter_map(|(group, _)| self.groups.get(group.0));
+        let watchers: usize = groups.map(|members| members.watchers.len()).sum();
+        *cost += lookups + watchers.min(cost_max);
+        (watchers <= cost_max).then_some(Matches { groups: &self.groups, list: &self.concerned })
     }
 
     fn find(&self, interval: &Interval) -> Option<Group> {

@@ -36,6 +36,9 @@
 //! the cursor is then that revision. Each step happens within one call on the only copy of this
 //! state, so no change can slip in between. The unit is always a whole revision.
 //!
+//! Changes may wait in a backlog before they mark their watchers (`publish.rs`). `pending` is
+//! complete only up to the last marked change, and no progress is reported beyond it.
+//!
 //! # Order
 //!
 //! Events, cancellations and progress of a stream all come out of `pull`, and its watchers take
@@ -47,20 +50,22 @@
 //! A change costs one lookup per key, one per distinct length of watched prefixes, and one
 //! comparison per other range. After that, only matching watchers cost time, some ten nanoseconds
 //! each. An idle watcher of one key takes about 280 bytes plus twice its key, and a stream about
-//! 300 bytes (measured with 100,000 of them).
+//! 300 bytes (measured with 100,000 of them). If a change has too many events or matches for one
+//! step, each watcher searches it instead (`runs.rs`).
 
 mod create;
 mod delivery;
 mod index;
 mod progress;
+mod publish;
 mod pull;
 mod ring;
+mod runs;
 mod watcher;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Bound, Range};
 
-use crate::change::Change;
 use crate::interval::Interval;
 use crate::revision::Revision;
 
@@ -72,6 +77,7 @@ use watcher::{State, Watcher};
 pub use create::{CreateError, Created, WatchSpec};
 pub use delivery::{Delivery, Piece};
 pub use pull::{HistoryRequest, Pull};
+pub use runs::IndexedChange;
 
 /// A client's id for a watcher, unique within its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -101,7 +107,7 @@ pub struct Limits {
     /// Maximum number of revisions per response to a watcher that is catching up; etcd's value.
     pub batch_revisions: usize,
     pub batch_bytes: usize,
-    /// Maximum number of events that one `pull` examines before it lets others run.
+    /// Maximum number of events or watchers that are examined in one step.
     pub looks: usize,
     /// Size at which responses are split for clients that accept fragments.
     pub fragment_bytes: usize,
@@ -142,6 +148,15 @@ pub struct WatchStats {
 pub struct Watchers {
     limits: Limits,
     current: Revision,
+    /// Newest change that has marked all its watchers.
+    marked: Revision,
+    /// Changes that are not in the ring yet.
+    queued: VecDeque<IndexedChange>,
+    /// Next watcher to compare with the newest change of the ring, while that is in progress.
+    next_slot: Option<u32>,
+    /// Streams to wake when `marked` reaches a revision.
+    awaiting_backlog: BTreeSet<(Revision, StreamId)>,
+    slots: u32,
     compacted: Revision,
     ring: Ring,
     index: Index,
@@ -161,6 +176,8 @@ struct Stream {
     /// Next id for a watcher whose client leaves the choice to the server. Never decreases, so that
     /// a late message about a cancelled watcher cannot refer to another one.
     next_id: i64,
+    /// Highest start revision that any of its watchers ever had.
+    latest_start: Revision,
     /// Watchers with something to send, in order.
     turns: VecDeque<Turn>,
     /// Responses that did not fit into the last one, or came from history.
@@ -186,6 +203,11 @@ impl Watchers {
         Watchers {
             limits,
             current,
+            marked: current,
+            queued: VecDeque::new(),
+            next_slot: None,
+            awaiting_backlog: BTreeSet::new(),
+            slots: 0,
             compacted,
             ring: Ring::new(current.next(), limits.ring_changes, limits.ring_bytes),
             index: Index::default(),
@@ -210,13 +232,21 @@ impl Watchers {
 
     /// Removes a stream and its watchers. Closing it twice has no effect.
     pub fn close_stream(&mut self, id: StreamId) {
-        if self.stream(id).is_none() {
-            return;
-        }
-        let stream = self.streams.remove(id.slot).expect("it was just seen");
-        for slot in stream.watchers.into_values() {
+        self.close_stream_partly(id, usize::MAX);
+    }
+
+    /// Removes up to `watchers_max` watchers of a stream that will not be used again. Returns true
+    /// once the stream is gone.
+    pub fn close_stream_partly(&mut self, id: StreamId, watchers_max: usize) -> bool {
+        for _ in 0..watchers_max {
+            let Some(stream) = self.stream(id) else { return true };
+            let Some((_, slot)) = stream.watchers.pop_last() else {
+                self.streams.remove(id.slot);
+                return true;
+            };
             self.forget(slot);
         }
+        false
     }
 
     /// Cancels a watcher. Returns true if it existed and its client must be told.
@@ -226,8 +256,10 @@ impl Watchers {
         stream.outbox.retain(|delivery| delivery.watch_id != watch_id);
         let watcher = self.forget(slot);
         let stream = self.streams.get_mut(id.slot).expect("it was just seen");
-        if watcher.queued {
-            stream.turns.retain(|turn| *turn != Turn::Watcher(slot));
+        if watcher.queued
+            && let Some(at) = stream.turns.iter().position(|turn| *turn == Turn::Watcher(slot))
+        {
+            stream.turns.remove(at);
         }
         if watcher.state == State::Reading {
             stream.reading -= 1;
@@ -235,36 +267,24 @@ impl Watchers {
         true
     }
 
-    /// Returns the watched interval of each of a stream's live watchers.
-    pub fn intervals(&self, id: StreamId) -> Vec<(WatchId, Interval)> {
-        let Some(stream) = self.streams.get(id.slot).filter(|stream| stream.id == id) else {
-            return Vec::new();
-        };
-        let watchers = stream.watchers.iter().filter_map(|(id, slot)| Some((*id, self.watchers.get(*slot)?)));
-        let live = watchers.filter(|(_, watcher)| watcher.state != State::Ended);
-        live.map(|(id, watcher)| (id, self.index.interval(watcher.group).clone())).collect()
+    /// Returns the intervals of a stream's live watchers with an id above `after`, by id.
+    pub fn intervals(
+        &self,
+        id: StreamId,
+        after: Option<WatchId>,
+    ) -> impl Iterator<Item = (WatchId, Interval)> {
+        let stream = self.streams.get(id.slot).filter(|stream| stream.id == id);
+        let ids = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let slots = stream.into_iter().flat_map(move |stream| stream.watchers.range(ids));
+
+        let watchers = slots.filter_map(|(_, slot)| self.watchers.get(*slot));
+        let live = watchers.filter(|watcher| watcher.state != State::Ended);
+        live.map(|watcher| (watcher.id, self.index.interval(watcher.group).clone()))
     }
 
-    /// Processes the next change. Returns the streams to wake: those that have something to send
-    /// and have been idle ([`Pull::Idle`]).
-    pub fn publish(&mut self, change: Arc<Change>) -> &[StreamId] {
-        let revision = change.revision;
-        assert_eq!(revision, self.current.next(), "changes come in order, none left out");
-        self.current = revision;
-        self.woken.clear();
-        for (slot, kinds) in self.index.matches(&change).watchers() {
-            let watcher = self.watchers.get_mut(slot).expect("the index names only live watchers");
-            if !watcher.note(revision, kinds, self.limits.pending) || watcher.queued {
-                continue;
-            }
-            let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
-            stream.queue(slot, watcher);
-            if stream.wake() {
-                self.woken.push(stream.id);
-            }
-        }
-        self.ring.push(change);
-        &self.woken
+    /// Returns a bound on the numbers under which watchers are stored, to visit them in steps.
+    pub fn slots(&self) -> u32 {
+        self.slots
     }
 
     /// Notes that history below `revision` has been removed. Watchers that need it are cancelled
@@ -277,8 +297,11 @@ impl Watchers {
     /// the store. Returns the streams to wake, like [`Watchers::publish`].
     pub fn restored(&mut self, current: Revision, compacted: Revision) -> &[StreamId] {
         assert!(current >= self.current, "a restored store is not older than what was applied");
-        let told_from = self.current.next();
+        let told_from = self.marked.next();
         self.current = current;
+        self.marked = current;
+        self.queued.clear();
+        self.next_slot = None;
         self.compacted(compacted);
         self.ring.restart(current.next());
         self.woken.clear();
@@ -287,31 +310,46 @@ impl Watchers {
                 continue;
             }
             watcher.fall_behind(told_from);
-            let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
-            stream.queue(slot, watcher);
-            if stream.wake() {
-                self.woken.push(stream.id);
-            }
+            self.woken.extend(publish::schedule(&mut self.streams, slot, watcher));
         }
+        self.wake_for_progress();
         &self.woken
     }
 
     /// Notes that the store skipped to `revision` without a change. Watchers that are up to date
     /// stay so, even if a compaction follows. Returns the streams to wake.
     pub fn skip_to(&mut self, revision: Revision) -> &[StreamId] {
+        // A watcher is known to be up to date only without a backlog.
+        let mut unlimited = usize::MAX;
+        let woken = self.advance(&mut unlimited).to_vec();
+
         let next = self.current.next();
         for (_, watcher) in self.watchers.iter_mut() {
             if watcher.state == State::Synced && watcher.pending.is_empty() && watcher.cursor <= next {
                 watcher.cursor = revision.next();
             }
         }
-        self.restored(revision, self.compacted)
+
+        self.restored(revision, self.compacted);
+        self.woken.extend(woken);
+        &self.woken
     }
 
     /// Examines every watcher; meant for occasional scrapes.
     pub fn stats(&self) -> WatchStats {
-        let mut stats = WatchStats { streams: self.streams.len(), ..WatchStats::default() };
-        for watcher in self.watchers.iter() {
+        let mut stats = WatchStats::default();
+        self.count(self.watchers.iter(), &mut stats);
+        stats
+    }
+
+    /// Adds the watchers in some [`Watchers::slots`] to `stats`.
+    pub fn add_stats(&self, slots: Range<u32>, stats: &mut WatchStats) {
+        self.count(slots.filter_map(|slot| self.watchers.get(slot)), stats);
+    }
+
+    fn count<'a>(&self, watchers: impl Iterator<Item = &'a Watcher>, stats: &mut WatchStats) {
+        stats.streams = self.streams.len();
+        for watcher in watchers {
             stats.watchers += 1;
             stats.pending += watcher.pending.len();
             let slow = !matches!(watcher.state, State::Synced | State::Ended);
@@ -320,7 +358,6 @@ impl Watchers {
             stats.lag =
                 stats.lag.max(untold.map_or(0, |untold| (self.current.0 + 1 - untold.0).max(0) as u64));
         }
-        stats
     }
 
     fn stream(&mut self, id: StreamId) -> Option<&mut Stream> {
@@ -349,6 +386,7 @@ impl Stream {
             id,
             watchers: BTreeMap::new(),
             next_id: 0,
+            latest_start: Revision(0),
             turns: VecDeque::new(),
             outbox: VecDeque::new(),
             awake: false,

@@ -2,6 +2,9 @@
 //! every event up to it has been sent. So it waits behind those events, and is not reported for a
 //! watcher that is behind.
 
+use std::ops::Range;
+
+use super::publish::schedule;
 use super::watcher::State;
 use super::{Pull, StreamId, Turn, WatchId, Watchers};
 use crate::revision::Revision;
@@ -16,17 +19,22 @@ impl Watchers {
         let Some(stream) = self.streams.get_mut(id.slot).filter(|stream| stream.id == id) else {
             return false;
         };
-        let mut any = false;
-        for slot in stream.watchers.values() {
-            let watcher = self.watchers.get(*slot).expect("a stream names only its live watchers");
-            match watcher.state {
-                State::Ended => continue,
-                State::Synced | State::Behind | State::Reading | State::Overtaken => any = true,
-            }
-            if !watcher.is_synced(ring_first) || watcher.start > current {
-                return false;
-            }
+        let live = |slot: &u32| self.watchers.get(*slot).filter(|watcher| watcher.state != State::Ended);
+        let all = || stream.watchers.values().filter_map(live);
+
+        // Idle watchers need no visit: one that is behind has a turn or reads history.
+        let mut queued = stream.turns.iter().filter_map(|turn| match turn {
+            Turn::Watcher(slot) => live(slot),
+            Turn::Progress => None,
+        });
+        if stream.reading > 0
+            || queued.any(|watcher| !watcher.is_synced(ring_first))
+            || stream.latest_start > current && all().any(|watcher| watcher.start > current)
+        {
+            return false;
         }
+
+        let any = all().next().is_some();
         if any {
             if stream.progress_owed == 0 {
                 stream.turns.push_back(Turn::Progress);
@@ -48,13 +56,7 @@ impl Watchers {
         let mut any = false;
         for slot in slots {
             let watcher = self.watchers.get_mut(slot).expect("a stream names only its live watchers");
-            let quiet = std::mem::replace(&mut watcher.quiet, true);
-            let due = watcher.operations.progress_notify
-                && quiet
-                && watcher.is_synced(ring_first)
-                && watcher.start <= current;
-            if due {
-                watcher.progress_due = true;
+            if watcher.tick(ring_first, current) {
                 stream.queue(slot, watcher);
                 any = true;
             }
@@ -62,19 +64,44 @@ impl Watchers {
         any
     }
 
+    /// Does the same for the watchers in some [`Watchers::slots`]. Returns the streams to wake.
+    pub fn tick_progress_of(&mut self, slots: Range<u32>) -> &[StreamId] {
+        self.woken.clear();
+        for slot in slots {
+            if let Some(watcher) = self.watchers.get_mut(slot)
+                && watcher.tick(self.ring.first(), self.current)
+            {
+                self.woken.extend(schedule(&mut self.streams, slot, watcher));
+            }
+        }
+        &self.woken
+    }
+
+    /// Wakes the streams whose request for progress no longer waits for the backlog.
+    pub(super) fn wake_for_progress(&mut self) {
+        while let Some(&(revision, id)) = self.awaiting_backlog.first()
+            && revision <= self.marked
+        {
+            self.awaiting_backlog.pop_first();
+            if self.stream(id).is_some_and(super::Stream::wake) {
+                self.woken.push(id);
+            }
+        }
+    }
+
     /// Answers a request for progress if everything before it has been sent. Otherwise it waits for
     /// another turn.
     pub(super) fn progress_turn(&mut self, id: StreamId) -> Option<Pull> {
         let ring_first = self.ring.first();
         let stream = self.streams.get_mut(id.slot).expect("it has its turn");
-        let mut upto = if stream.reading == 0 { self.current } else { Revision(0) };
+        let mut upto = if stream.reading == 0 { self.marked } else { Revision(0) };
         for turn in &stream.turns {
             let Turn::Watcher(slot) = turn else { continue };
             let watcher = self.watchers.get(*slot).expect("only live watchers stand in line");
             let told = match watcher.pending.front() {
                 _ if !watcher.is_synced(ring_first) => Revision(0),
                 Some(front) => Revision(front.0 - 1),
-                None => self.current,
+                None => self.marked,
             };
             upto = upto.min(told);
         }
@@ -86,7 +113,10 @@ impl Watchers {
             return Some(Pull::Progress { watch_id: WatchId::ALL, header_revision: upto });
         }
         stream.turns.push_back(Turn::Progress);
-        // No other turn is queued, so it waits for watchers that read history.
+        if stream.progress_from > self.marked {
+            self.awaiting_backlog.insert((stream.progress_from, id));
+        }
+        // No other turn is queued, so it waits for the backlog or for watchers that read history.
         (stream.turns.len() == 1).then(|| {
             stream.awake = false;
             Pull::Idle

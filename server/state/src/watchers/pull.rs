@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use super::delivery::{Batch, Delivery, Piece, responses};
+use super::delivery::{Batch, Delivery, Piece};
+use super::runs::IndexedChange;
 use super::watcher::State;
 use super::{StreamId, Turn, WatchId, Watchers};
 use crate::change::Change;
@@ -53,9 +54,10 @@ impl Watchers {
     /// then wait to be woken.
     pub fn pull(&mut self, id: StreamId) -> Pull {
         let mut looks = self.limits.looks;
+        let fragment_bytes = self.limits.fragment_bytes;
         loop {
             let Some(stream) = self.stream(id) else { return Pull::Idle };
-            if let Some(delivery) = stream.outbox.pop_front() {
+            if let Some(delivery) = stream.next_response(fragment_bytes) {
                 return Pull::Events(delivery);
             }
             let said = match stream.turns.pop_front() {
@@ -78,12 +80,18 @@ impl Watchers {
     /// order. Other changes and events may be included. `upto` may be smaller than requested; read
     /// about one batch at a time. An answer for a watcher that no longer waits is ignored.
     pub fn history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[Arc<Change>]) {
+        let changes: Vec<_> = changes.iter().cloned().map(IndexedChange::new).collect();
+        self.indexed_history(request, upto, &changes);
+    }
+
+    /// Does the same as [`Watchers::history`], in a time that does not grow with a change's size.
+    pub fn indexed_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[IndexedChange]) {
         let Some(slot) = self.take_reader(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("it was just found");
         watcher.cursor = watcher.cursor.max(upto.next());
         let asked = request.from..=upto;
         let mut batches = vec![Batch::new(&self.limits)];
-        for change in changes.iter().filter(|change| asked.contains(&change.revision)) {
+        for change in changes.iter().filter(|indexed| asked.contains(&indexed.change.revision)) {
             if batches.last().is_none_or(Batch::is_full) {
                 batches.push(Batch::new(&self.limits));
             }
@@ -91,14 +99,17 @@ impl Watchers {
             batch.look(change, &request.interval, watcher);
         }
         for batch in batches {
-            self.put_out(slot, self.current, batch.pieces);
+            self.put_out(slot, self.ring.last(), batch.pieces);
         }
     }
 
-    /// Reports that the requested history was compacted at `compacted`.
+    /// Reports that the requested history was compacted at `compacted`. This says nothing about other
+    /// intervals, because the server's own keys are compacted separately.
     pub fn history_compacted(&mut self, request: &HistoryRequest, compacted: Revision) {
-        self.compacted(compacted);
-        self.take_reader(request);
+        let Some(slot) = self.take_reader(request) else { return };
+        let watcher = self.watchers.get_mut(slot).expect("it was just found");
+        watcher.state = State::Overtaken;
+        watcher.cursor = compacted;
     }
 
     /// Returns the watcher that waits for this answer, if it still does. It is behind again and
@@ -136,8 +147,9 @@ impl Watchers {
     fn next_pending(&mut self, slot: u32) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("it has its turn");
         let Some(revision) = watcher.take_pending() else {
+            let header_revision = self.marked.max(Revision(watcher.cursor.0 - 1));
             return std::mem::take(&mut watcher.progress_due)
-                .then_some(Pull::Progress { watch_id: watcher.id, header_revision: self.current });
+                .then_some(Pull::Progress { watch_id: watcher.id, header_revision });
         };
         let change = self.ring.get(revision).expect("the front of a synced watcher is in the ring");
         let piece = Piece::pick(change, self.index.interval(watcher.group), watcher);
@@ -157,19 +169,19 @@ impl Watchers {
         while let Some(change) = self.ring.get(watcher.cursor) {
             batch.look(change, interval, watcher);
             watcher.cursor = watcher.cursor.next();
-            *looks = looks.saturating_sub(change.events.len());
+            *looks = looks.saturating_sub(change.runs());
             // Checked after the first change, so that every turn makes progress.
             if batch.is_full() || *looks == 0 {
                 break;
             }
         }
-        if watcher.cursor > self.current {
+        if watcher.cursor > self.ring.last() {
             watcher.state = State::Synced;
         } else {
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             stream.queue(slot, watcher);
         }
-        self.send(slot, self.current, batch.pieces)
+        self.send(slot, self.ring.last(), batch.pieces)
     }
 
     fn ask_history(&mut self, slot: u32) -> Pull {
@@ -195,15 +207,16 @@ impl Watchers {
     fn end(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("it has its turn");
         watcher.state = State::Ended;
+        let compact_revision = self.compacted.max(watcher.cursor);
         let (watch_id, group, seat) = (watcher.id, watcher.group, watcher.seat);
         self.leave_index(group, seat);
-        Pull::Canceled { watch_id, compact_revision: self.compacted }
+        Pull::Canceled { watch_id, compact_revision }
     }
 
     /// Returns the first response with these events and queues the rest; `None` if there are none.
     fn send(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> Option<Pull> {
         let stream = self.put_out(slot, header_revision, pieces);
-        self.streams.get_mut(stream)?.outbox.pop_front().map(Pull::Events)
+        self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes).map(Pull::Events)
     }
 
     fn put_out(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
@@ -212,8 +225,30 @@ impl Watchers {
             watcher.quiet = false;
             watcher.progress_due = false;
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
-            stream.outbox.extend(responses(watcher, header_revision, pieces, self.limits.fragment_bytes));
+            stream.outbox.push_back(Delivery {
+                watch_id: watcher.id,
+                header_revision,
+                prev_kv: watcher.operations.prev_kv,
+                may_split: watcher.operations.fragment,
+                fragment: false,
+                pieces,
+            });
         }
         watcher.stream
+    }
+}
+
+impl super::Stream {
+    /// Takes the next response from the outbox, or its next fragment if it is too large and may be
+    /// split. An event is never split.
+    fn next_response(&mut self, fragment_bytes: usize) -> Option<Delivery> {
+        let delivery = self.outbox.front_mut()?;
+        if delivery.may_split {
+            let count = delivery.fitting(fragment_bytes).max(1);
+            if count < delivery.count() {
+                return Some(delivery.take_front(count));
+            }
+        }
+        self.outbox.pop_front()
     }
 }

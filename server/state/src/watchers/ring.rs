@@ -1,15 +1,14 @@
 //! The most recent changes, for watchers that are slightly behind.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use crate::change::{Change, Event, Previous};
+use super::runs::IndexedChange;
 use crate::revision::Revision;
 
 /// Changes of consecutive revisions, limited in number and bytes. The newest always stays.
 #[derive(Debug)]
 pub(super) struct Ring {
-    changes: VecDeque<Arc<Change>>,
+    changes: VecDeque<IndexedChange>,
     /// Oldest revision held, or the next one if the ring is empty.
     first: Revision,
     bytes: usize,
@@ -26,17 +25,22 @@ impl Ring {
         self.first
     }
 
-    pub fn get(&self, revision: Revision) -> Option<&Arc<Change>> {
+    /// Returns the newest revision held, or the one before `first` if the ring is empty.
+    pub fn last(&self) -> Revision {
+        Revision(self.first.0 + self.changes.len() as i64 - 1)
+    }
+
+    pub fn get(&self, revision: Revision) -> Option<&IndexedChange> {
         self.changes.get(usize::try_from(revision.0 - self.first.0).ok()?)
     }
 
-    pub fn push(&mut self, change: Arc<Change>) {
-        self.bytes += size(&change);
+    pub fn push(&mut self, change: IndexedChange) {
+        self.bytes += change.bytes;
         self.changes.push_back(change);
         while self.changes.len() > 1 && (self.changes.len() > self.changes_max || self.bytes > self.bytes_max)
         {
             let oldest = self.changes.pop_front().expect("there are at least two");
-            self.bytes -= size(&oldest);
+            self.bytes -= oldest.bytes;
             self.first = self.first.next();
         }
     }
@@ -49,29 +53,20 @@ impl Ring {
     }
 }
 
-/// Returns the approximate memory of a change. Records may be shared with the index but are counted
-/// here as well, because the ring can be their last owner.
-fn size(change: &Change) -> usize {
-    let event = |event: &Event| {
-        let previous = match &event.previous {
-            Previous::Record(record) => record.len(),
-            Previous::Nothing | Previous::At(_) => 0,
-        };
-        size_of::<Event>() + event.key.len() + event.record.len() + previous
-    };
-    size_of::<Change>() + change.events.iter().map(event).sum::<usize>()
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::Arc;
+
     use bytes::Bytes;
 
-    fn change(revision: i64, bytes: usize) -> Arc<Change> {
+    use super::*;
+    use crate::change::{Change, Event, Previous};
+
+    fn change(revision: i64, bytes: usize) -> IndexedChange {
         let place = crate::Place::first_of(Revision(revision));
         let record = Bytes::from(vec![0; bytes]);
         let event = Event { place, key: Arc::from(&b"k"[..]), record, previous: Previous::Nothing };
-        Arc::new(Change { revision: Revision(revision), events: Box::new([event]) })
+        IndexedChange::new(Arc::new(Change { revision: Revision(revision), events: Box::new([event]) }))
     }
 
     #[test]
@@ -80,7 +75,7 @@ mod tests {
         assert_eq!((ring.first(), ring.get(Revision(5))), (Revision(5), None));
         (5..10).for_each(|revision| ring.push(change(revision, 1)));
         assert_eq!(ring.first(), Revision(7));
-        let held = |revision| ring.get(Revision(revision)).map(|change| change.revision.0);
+        let held = |revision| ring.get(Revision(revision)).map(|held| held.change.revision.0);
         assert_eq!([6, 7, 8, 9, 10].map(held), [None, Some(7), Some(8), Some(9), None]);
     }
 

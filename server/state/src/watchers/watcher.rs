@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use super::WatchId;
 use super::index::{Group, Kinds};
-use crate::change::Event;
 use crate::revision::Revision;
 
 /// State of a watcher. The module's documentation has the invariant of each.
@@ -55,9 +54,14 @@ pub(super) struct Watcher {
 const PENDING_KEPT: usize = 8;
 
 impl Watcher {
-    /// Adds a new change. Returns false if it does not match or the scan will find it.
-    pub fn note(&mut self, revision: Revision, kinds: Kinds, pending_max: usize) -> bool {
-        if self.state != State::Synced || revision < self.cursor || !self.operations.kinds.any_of(kinds) {
+    /// Returns whether the watcher must be marked if this revision matches it.
+    pub fn expects(&self, revision: Revision) -> bool {
+        self.state == State::Synced && revision >= self.cursor
+    }
+
+    /// Adds a matching change. Returns false if it is before the cursor or the scan will find it.
+    pub fn note(&mut self, revision: Revision, pending_max: usize) -> bool {
+        if !self.expects(revision) {
             return false;
         }
         if self.pending.len() >= pending_max {
@@ -87,8 +91,13 @@ impl Watcher {
         Some(revision)
     }
 
-    pub fn wants(&self, event: &Event) -> bool {
-        self.operations.kinds.any_of(Kinds::of(event))
+    /// Starts a new progress interval. Returns true if progress is due for the last one.
+    pub fn tick(&mut self, ring_first: Revision, current: Revision) -> bool {
+        let quiet = std::mem::replace(&mut self.quiet, true);
+        let due =
+            self.operations.progress_notify && quiet && self.is_synced(ring_first) && self.start <= current;
+        self.progress_due |= due;
+        due
     }
 
     /// Returns whether the watcher is synced and everything pending is still in the ring, which

@@ -1,0 +1,180 @@
+//! Turns a delivery into responses. A revision can have millions of events and must be one message
+//! unless the watcher accepts fragments. So a large response is never built: one pass computes its
+//! length, and a second one encodes a frame whenever the client can take one. A stream then needs the
+//! memory of one frame, and none from the budget for responses.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+use futures::{StreamExt, stream};
+use prost::Message;
+use prost::encoding::message;
+use tenure_proto::etcdserverpb::{ResponseHeader, WatchResponse};
+use tenure_proto::mvccpb::event::EventType;
+use tenure_proto::mvccpb::{self, KeyValue};
+use tenure_state::internal::Floors;
+use tenure_state::{Delivery, Event, Fatal, Limits, Previous, Records};
+use tonic::Status;
+
+use crate::api::reply::Item;
+use crate::api::status;
+use crate::bulk;
+use crate::node::View;
+
+/// Maximum number of events of a response that is built on the runtime thread.
+const IN_PLACE_MAX: usize = 256;
+/// Encoded size of the events that one step measures or encodes.
+const STEP_BYTES: usize = 64 << 10;
+/// Number of the field `WatchResponse.events`, which is its last.
+const EVENTS_TAG: u32 = 11;
+
+/// Returns the response for a delivery, or its fragments.
+pub fn respond(
+    view: &Arc<View>,
+    header: ResponseHeader,
+    delivery: Delivery,
+) -> Result<Item<WatchResponse>, Status> {
+    let floors = delivery.prev_kv.then(|| view.machine().floors());
+    let head = WatchResponse {
+        header: Some(header),
+        watch_id: delivery.watch_id.0,
+        fragment: delivery.fragment,
+        ..WatchResponse::default()
+    };
+
+    let needs_disk = |event: &Event| delivery.prev_kv && matches!(event.previous, Previous::At(_));
+    if delivery.count() <= IN_PLACE_MAX && !delivery.events().any(needs_disk) {
+        let events = delivery.events().map(|event| convert(event, floors, view.store()));
+        return Ok(Item::Ready(WatchResponse { events: events.collect::<Result<_, _>>()?, ..head }));
+    }
+
+    let encoder = Encoder {
+        view: view.clone(),
+        floors,
+        head,
+        unmeasured: delivery.clone(),
+        unsent: delivery,
+        bytes: 0,
+        is_sending: false,
+    };
+    Ok(Item::Encoded(stream::try_unfold(encoder, Encoder::next_frame).boxed()))
+}
+
+struct Encoder {
+    view: Arc<View>,
+    /// `None` if replaced values are not wanted.
+    floors: Option<Floors>,
+    /// The response without its events.
+    head: WatchResponse,
+    unmeasured: Delivery,
+    unsent: Delivery,
+    /// Encoded size of the events that are measured and not sent.
+    bytes: usize,
+    is_sending: bool,
+}
+
+impl Encoder {
+    async fn next_frame(mut self) -> Result<Option<(Bytes, Encoder)>, Status> {
+        while self.unsent.count() > 0 {
+            let frame;
+            (frame, self) = bulk::run(move || (self.step(), self)).await.map_err(|_| status::stopped())?;
+
+            let frame = frame?;
+            if !frame.is_empty() {
+                return Ok(Some((frame.into(), self)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the next frame, which is empty while the message is being measured.
+    fn step(&mut self) -> Result<Vec<u8>, Status> {
+        let mut frame = Vec::new();
+        if !self.is_sending {
+            if !self.measure()? {
+                return Ok(frame);
+            }
+            self.encode_head(&mut frame)?;
+        }
+
+        self.encode_events(&mut frame)?;
+        self.is_sending = self.bytes > 0;
+        frame.shrink_to_fit();
+        Ok(frame)
+    }
+
+    /// Measures some events. Returns true once the message is complete. The size of replaced values
+    /// on disk was only estimated so far, so a fragment may be split again.
+    fn measure(&mut self) -> Result<bool, Status> {
+        let bytes_max = if self.unsent.may_split { Limits::default().fragment_bytes } else { usize::MAX };
+        let step_end = self.bytes + STEP_BYTES;
+        let mut count = 0;
+        let mut is_full = false;
+
+        for event in self.unmeasured.events() {
+            let size = message::encoded_len(EVENTS_TAG, &convert(event, self.floors, self.view.store())?);
+            is_full = self.bytes > 0 && self.bytes + size > bytes_max;
+            if is_full || self.bytes >= step_end {
+                break;
+            }
+            self.bytes += size;
+            count += 1;
+        }
+
+        self.head.fragment = self.unmeasured.take_front(count).fragment;
+        Ok(is_full || self.unmeasured.count() == 0)
+    }
+
+    /// Appends gRPC's prefix and the fields before the events.
+    fn encode_head(&self, frame: &mut Vec<u8>) -> Result<(), Status> {
+        let bytes = self.head.encoded_len() + self.bytes;
+        let length = u32::try_from(bytes).map_err(|_| {
+            Status::resource_exhausted(format!(
+                "tenure: a watch response of {bytes} bytes exceeds gRPC's limit of 4 GiB; set `fragment`"
+            ))
+        })?;
+
+        frame.put_u8(0);
+        frame.put_u32(length);
+        self.head.encode_raw(frame);
+        Ok(())
+    }
+
+    fn encode_events(&mut self, frame: &mut Vec<u8>) -> Result<(), Status> {
+        let measured = self.unsent.count() - self.unmeasured.count();
+        let start = frame.len();
+        let mut count = 0;
+        for event in self.unsent.events().take(measured) {
+            message::encode(EVENTS_TAG, &convert(event, self.floors, self.view.store())?, frame);
+            count += 1;
+            if frame.len() >= STEP_BYTES {
+                break;
+            }
+        }
+        self.unsent.take_front(count);
+
+        // Records never change, but a compaction can remove one between the passes.
+        let left =
+            self.bytes.checked_sub(frame.len() - start).filter(|left| (*left == 0) == (count == measured));
+        self.bytes = left.ok_or_else(|| {
+            Status::unavailable("tenure: previous values were compacted while they were sent; watch again")
+        })?;
+        Ok(())
+    }
+}
+
+/// Converts an event. With `floors`, it includes the replaced value unless that is compacted.
+fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Result<mvccpb::Event, Status> {
+    let failed = |fatal: Fatal| status::of(fatal.into());
+    let previous = match &event.previous {
+        _ if floors.is_none_or(|floors| event.place.revision() <= floors.of(&event.key)) => None,
+        Previous::Nothing => None,
+        Previous::Record(record) => Some(record.clone()),
+        Previous::At(place) => records.record(*place).map_err(failed)?,
+    };
+
+    let prev_kv = previous.map(KeyValue::decode).transpose();
+    let prev_kv = prev_kv.map_err(|error| failed(Fatal(format!("a record does not decode: {error}"))))?;
+    let r#type = if event.place.tombstone { EventType::Delete } else { EventType::Put };
+    Ok(mvccpb::Event { r#type: r#type.into(), kv: Some(event.key_value()), prev_kv })
+}

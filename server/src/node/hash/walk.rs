@@ -1,0 +1,74 @@
+//! Computes a checksum of stored records in steps on blocking threads. It stops when it is cancelled.
+
+use std::sync::Arc;
+
+use tenure_data::checksum::{Checksum, Selection};
+use tenure_disk::store::Scan;
+use tenure_state::{Fatal, Place, Revision, changed_by};
+
+use crate::node::history::step;
+use crate::raft::View;
+
+/// Maximum number of records and bytes per step.
+const RECORDS_AT_ONCE: usize = 2_048;
+const BYTES_AT_ONCE: usize = 2 << 20;
+
+/// A pass over the selected records, as they were when it was opened.
+pub struct Walk {
+    view: Arc<View>,
+    selection: Selection,
+    scan: Scan,
+    sum: Checksum,
+    records: u64,
+}
+
+/// Whether the user who made a change is part of the checksum.
+#[derive(Clone, Copy)]
+pub enum Users {
+    Included,
+    Omitted,
+}
+
+impl Walk {
+    /// Opens a pass from revision `from` on, which adds to `sum`.
+    pub async fn open(
+        view: Arc<View>,
+        from: Revision,
+        selection: Selection,
+        sum: Checksum,
+    ) -> Result<Walk, Fatal> {
+        step(move || {
+            let scan = view.store().scanner(Place::first_of(from), Place::first_of(selection.upto.next()))?;
+            Ok(Walk { view, selection, scan, sum, records: 0 })
+        })
+        .await
+    }
+
+    /// Returns the checksum and the number of records in it.
+    pub async fn finish(mut self, users: Users) -> Result<(u32, u64), Fatal> {
+        let mut more = true;
+        while more {
+            (more, self) = step(move || Ok((self.add_chunk(users)?, self))).await?;
+        }
+
+        crate::bulk::discard(self.scan);
+        Ok((self.sum.value(), self.records))
+    }
+
+    /// Returns whether there is more.
+    fn add_chunk(&mut self, users: Users) -> Result<bool, Fatal> {
+        let chunk = self.scan.chunk(RECORDS_AT_ONCE, BYTES_AT_ONCE)?;
+        for (place, record) in chunk.records {
+            if !self.selection.counts(&self.view.machine(), place, &record)? {
+                continue;
+            }
+
+            self.records += 1;
+            match users {
+                Users::Included => self.sum.add(place, &record),
+                Users::Omitted => self.sum.add(place, changed_by::without_user(&record)),
+            }
+        }
+        Ok(chunk.next.is_some())
+    }
+}

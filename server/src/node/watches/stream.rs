@@ -1,0 +1,237 @@
+//! One stream of watchers: its permissions, its reads of history, and its share of the thread.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tenure_proto::internal::Author;
+use tenure_state::{
+    AuthRefusal, CreateError, Created, Delivery, Event, Fatal, HistoryRequest, Previous, Pull, StreamId,
+    WatchId, WatchSpec,
+};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::{Next, Watches};
+use crate::node::history;
+use crate::{bulk, offload};
+
+/// Work after which a busy stream lets others run, and the work of a message, in events.
+const WORK_PER_TURN: usize = 2_048;
+const WORK_PER_MESSAGE: usize = 8;
+/// Number of watchers whose permissions are checked per step.
+const CHECKS_PER_STEP: usize = 128;
+/// Number of watchers that dropping a stream removes at once.
+const REMOVALS_ON_DROP: usize = 16;
+
+/// Stream of one client with its watchers. Dropping it closes the stream.
+pub struct WatchStream {
+    watches: Watches,
+    id: StreamId,
+    waker: Arc<Notify>,
+    author: Option<Author>,
+    /// Never locked together with the hub or the machine.
+    state: Mutex<State>,
+}
+
+/// What must survive a cancelled [`WatchStream::next`].
+#[derive(Default)]
+struct State {
+    /// Number of changes of users and roles after which the watchers were last checked.
+    checked: u64,
+    /// That number for a check in progress, and the last watcher that it has covered.
+    checking: Option<(u64, WatchId)>,
+    /// Watchers that were cancelled by such a check and are not reported yet.
+    denied: Vec<(WatchId, AuthRefusal)>,
+    /// The read of history in progress. One at a time, which bounds the stream's memory.
+    reading: Option<JoinSet<Result<(), Fatal>>>,
+    /// Events that wait until a recipe has moved to a blocking thread.
+    held: Option<Delivery>,
+    /// Work since the stream last waited.
+    work: usize,
+}
+
+impl WatchStream {
+    pub(super) fn open(watches: Watches, author: Option<Author>) -> WatchStream {
+        let waker = Arc::new(Notify::new());
+        let mut hub = watches.hub.lock();
+        let id = hub.watchers.open_stream();
+        hub.wakers.insert(id, waker.clone());
+        drop(hub);
+
+        let state = Mutex::new(State { checked: *watches.auth_changes.borrow(), ..State::default() });
+        WatchStream { watches, id, waker, author, state }
+    }
+
+    pub fn create(&self, spec: &WatchSpec) -> Result<Created, CreateError> {
+        {
+            let machine = self.watches.view.machine();
+            let access = machine.access(self.author.as_ref());
+            access.and_then(|access| access.read(&spec.interval)).map_err(CreateError::Denied)?;
+        }
+        self.watches.hub.lock().watchers.create(self.id, spec)
+    }
+
+    /// Checks the next few watchers, and cancels those that the stream's user may no longer have.
+    fn check_permissions(&self) {
+        let (changes, after) = self.state.lock().checking.unzip();
+        let changes = changes.unwrap_or_else(|| *self.watches.auth_changes.borrow());
+        let watching: Vec<_> =
+            self.watches.hub.lock().watchers.intervals(self.id, after).take(CHECKS_PER_STEP).collect();
+        let checking = watching.get(CHECKS_PER_STEP - 1).map(|(last, _)| (changes, *last));
+
+        let mut denied = Vec::new();
+        {
+            let machine = self.watches.view.machine();
+            let access = machine.access(self.author.as_ref());
+            for (watch_id, interval) in watching {
+                if let Err(refusal) = access.and_then(|access| access.read(&interval)) {
+                    denied.push((watch_id, refusal));
+                }
+            }
+        }
+        let mut hub = self.watches.hub.lock();
+        denied.retain(|(watch_id, _)| hub.watchers.cancel(self.id, *watch_id));
+        drop(hub);
+
+        let mut state = self.state.lock();
+        state.denied.extend(denied);
+        state.checking = checking;
+        match checking {
+            Some(_) => state.work += WORK_PER_TURN,
+            None => state.checked = changes,
+        }
+    }
+
+    /// Cancels a watcher. Returns false if it does not exist.
+    pub fn cancel(&self, id: WatchId) -> bool {
+        self.watches.hub.lock().watchers.cancel(self.id, id)
+    }
+
+    /// Requests a progress report, which is sent once all watchers of the stream have caught up.
+    pub fn request_progress(&self) {
+        self.watches.hub.lock().watchers.progress_request(self.id);
+        // It visits all watchers that have something to send.
+        self.state.lock().work += WORK_PER_TURN / 4;
+    }
+
+    pub fn watches(&self) -> &Watches {
+        &self.watches
+    }
+
+    /// Counts a message, and lets others run if the stream has been busy for a while.
+    pub async fn pace(&self) {
+        {
+            let mut state = self.state.lock();
+            state.work += WORK_PER_MESSAGE;
+            if state.work < WORK_PER_TURN {
+                return;
+            }
+            state.work = 0;
+        }
+        bulk::turn().await;
+    }
+
+    /// Waits for the next message to send. Cancel-safe.
+    pub async fn next(&self) -> Result<Next, Fatal> {
+        loop {
+            if let Some(delivery) = self.take_held().await {
+                return Ok(Next::Events(delivery));
+            }
+            self.pace().await;
+            if let Some((watch_id, refusal)) = self.state.lock().denied.pop() {
+                return Ok(Next::Denied { watch_id, refusal });
+            }
+            self.finish_reading().await?;
+
+            let checked = self.state.lock().checked;
+            let pull = {
+                let mut hub = self.watches.hub.lock();
+                if hub.stopping {
+                    return Ok(Next::Stopping);
+                }
+                // Compared under the lock, because events after a change of permissions arrive
+                // under it too.
+                if self.author.is_some() && checked != *self.watches.auth_changes.borrow() {
+                    drop(hub);
+                    self.check_permissions();
+                    continue;
+                }
+                hub.watchers.pull(self.id)
+            };
+
+            match pull {
+                Pull::Events(delivery) => {
+                    let mut state = self.state.lock();
+                    state.work += delivery.count();
+                    if self.author.is_some() {
+                        return Ok(Next::Events(delivery));
+                    }
+                    offload::retain(delivery.events().take(WORK_PER_TURN).map(growth).sum());
+                    state.held = Some(delivery);
+                }
+                Pull::Canceled { watch_id, compact_revision } => {
+                    return Ok(Next::Canceled { watch_id, compact_revision });
+                }
+                Pull::Progress { watch_id, header_revision } => {
+                    return Ok(Next::Progress { watch_id, revision: header_revision });
+                }
+                Pull::NeedHistory(request) => {
+                    let read = read_history(self.watches.clone(), request);
+                    self.state.lock().reading.get_or_insert_default().spawn(read);
+                }
+                Pull::Again => bulk::turn().await,
+                Pull::Idle => {
+                    self.state.lock().work = 0;
+                    self.waker.notified().await;
+                }
+            }
+        }
+    }
+
+    async fn take_held(&self) -> Option<Delivery> {
+        let count = self.state.lock().held.as_ref()?.count();
+        offload::charge(count).await;
+        self.state.lock().held.take()
+    }
+
+    async fn finish_reading(&self) -> Result<(), Fatal> {
+        let ended = poll_fn(|context| match &mut self.state.lock().reading {
+            Some(reading) => reading.poll_join_next(context),
+            None => None.into(),
+        });
+
+        let Some(ended) = ended.await else { return Ok(()) };
+        ended.map_err(|error| Fatal(format!("a read of history failed: {error}")))?
+    }
+}
+
+/// Returns how an event changes the number of keys.
+fn growth(event: &Event) -> isize {
+    if event.place.tombstone { -1 } else { isize::from(event.previous == Previous::Nothing) }
+}
+
+async fn read_history(watches: Watches, request: HistoryRequest) -> Result<(), Fatal> {
+    let (changes, reached) = history::read(&watches.view, &watches.large, &request).await?;
+    let compacted = watches.view.machine().floor(&request.interval);
+
+    let mut hub = watches.hub.lock();
+    if request.from < compacted {
+        // Part of what was read may already be removed.
+        hub.watchers.history_compacted(&request, compacted);
+    } else {
+        hub.watchers.indexed_history(&request, reached, &changes);
+    }
+    Ok(())
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.watches.update(|hub| {
+            hub.wakers.remove(&self.id);
+            if !hub.watchers.close_stream_partly(self.id, REMOVALS_ON_DROP) {
+                hub.closing.push(self.id);
+            }
+        });
+    }
+}
