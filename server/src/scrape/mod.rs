@@ -30,8 +30,7 @@ use recipes::Recipes;
 
 /// Builds pages on request, one at a time.
 pub struct Scrape {
-    /// `None` while a page is being built.
-    parts: Mutex<Option<Parts>>,
+    parts: Arc<Mutex<Parts>>,
     registry: Arc<Registry>,
     served: Counter,
 }
@@ -64,13 +63,13 @@ impl Scrape {
             ("promhttp_metric_handler_requests_total", "Pages of metrics that were asked for."),
             &[("code", "200")],
         );
-        Scrape { parts: Mutex::new(Some(parts)), registry, served }
+        Scrape { parts: Arc::new(Mutex::new(parts)), registry, served }
     }
 
     /// Returns the page, or `None` if this member is stopping.
     pub async fn page(&self) -> Option<String> {
-        let mut place = self.parts.lock().await;
-        let mut parts = place.take()?;
+        // The thread owns the guard, because it continues if the request is cancelled.
+        let mut parts = self.parts.clone().lock_owned().await;
         self.served.increment(1);
         let registry = self.registry.clone();
         let work = move || {
@@ -79,10 +78,8 @@ impl Scrape {
             parts.network.read();
             parts.recipes.read();
             parts.process.read();
-            (registry.page(), parts)
+            registry.page()
         };
-        let (page, parts) = simulation::blocking(work).await.ok()?;
-        *place = Some(parts);
-        Some(page)
+        simulation::blocking(work).await.ok()
     }
 }

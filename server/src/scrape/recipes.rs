@@ -87,8 +87,9 @@ fn step(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<Found>, O
     for (key, history) in machine.index().range_after(interval, after).take(KEYS_AT_ONCE) {
         looked += 1;
         last = Some(key);
-        found
-            .extend(history.live().map(|newest| (key.clone(), newest.place(), newest.record.get().cloned())));
+        let Some(place) = history.at(machine.revision()) else { continue };
+        let newest = Some(history.newest()).filter(|newest| newest.place() == place);
+        found.push((key.clone(), place, newest.and_then(|newest| newest.record.get().cloned())));
     }
     (found, last.filter(|_| looked == KEYS_AT_ONCE).cloned())
 }
