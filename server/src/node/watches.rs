@@ -52,7 +52,7 @@ struct Hub {
     wake_all: bool,
     /// Dropped streams that still have watchers.
     closing: Vec<StreamId>,
-    /// What may be done until the task's next step. It spans changes, as apply passes many at once.
+    /// Allowance until the task's next step. It spans changes, as apply passes many at once.
     work_left: usize,
     wakes_left: usize,
     stopping: bool,

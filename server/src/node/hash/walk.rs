@@ -22,7 +22,7 @@ pub struct Walk {
     records: u64,
 }
 
-/// Whether the user who made a change is part of the checksum.
+/// Treatment of the user who made a change.
 #[derive(Clone, Copy)]
 pub enum Users {
     Included,

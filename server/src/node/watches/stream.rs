@@ -34,7 +34,7 @@ pub struct WatchStream {
     state: Mutex<State>,
 }
 
-/// What must survive a cancelled [`WatchStream::next`].
+/// State that must survive a cancelled [`WatchStream::next`].
 #[derive(Default)]
 struct State {
     /// Number of changes of users and roles after which the watchers were last checked.

@@ -434,3 +434,25 @@ async fn no_path_answers_a_caller_who_may_not_use_it() {
         }
     }
 }
+
+#[tokio::test]
+async fn revoked_permission_cancels_all_of_many_watchers() {
+    const WATCHERS: i64 = 300;
+    let server = started(&[]);
+    set_up(&server).await;
+    let (requests, mut stream) = watching(&User::login(&server, "app").await).await;
+    for _ in 0..WATCHERS {
+        requests.send(watch("/app/a")).await.unwrap();
+        assert!(next(&mut stream).await.created);
+    }
+
+    User::login(&server, "root").await.change(Change::Forbid("app", "/app/", "/app0")).await;
+
+    let mut cancelled = std::collections::BTreeSet::new();
+    for _ in 0..WATCHERS {
+        let response = next(&mut stream).await;
+        assert!(response.canceled);
+        cancelled.insert(response.watch_id);
+    }
+    assert!(cancelled.into_iter().eq(0..WATCHERS));
+}
