@@ -23,6 +23,7 @@
 mod appender;
 mod extent;
 mod map;
+mod reading;
 mod record;
 mod recovery;
 mod sector;
@@ -42,6 +43,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+
+pub use reading::{Inspector, Located};
 
 use crate::disk::Disk;
 use recovery::Recovered;
@@ -338,23 +341,19 @@ impl Wal {
     /// # Errors
     /// `InvalidData` if a file does not contain what was written; otherwise the error of the disk.
     pub fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<(LogId, Bytes)>> {
+        self.locate(range, bytes_max).read()
+    }
+
+    /// Selects the entries for [`Wal::read`] without touching the disk, so that another thread can
+    /// read them.
+    pub fn locate(&self, range: Range<u64>, bytes_max: u64) -> Located {
         let (spans, recent) = self.owner.shared.book().find(range, bytes_max);
-        if spans.is_empty() {
-            return Ok(recent);
-        }
-        let mut entries = Vec::new();
-        for span in spans {
-            entries.extend(span.read()?);
-        }
-        entries.extend(recent);
-        let mut bytes = 0;
-        let fits = |(_, payload): &(LogId, Bytes)| {
-            bytes += payload.len() as u64;
-            bytes <= bytes_max
-        };
-        let count = entries.iter().map(fits).take_while(|fits| *fits).count();
-        entries.truncate(count.max(1));
-        Ok(entries)
+        Located { spans, recent, bytes_max }
+    }
+
+    /// Returns a read-only handle that does not keep the log open.
+    pub fn inspector(&self) -> Inspector {
+        Inspector { shared: self.owner.shared.clone() }
     }
 
     /// Returns what opening the log found.

@@ -29,7 +29,11 @@ pub(super) enum Work {
     },
     /// Removes all entries after this one.
     Truncate(Option<LogId>),
-    Purge(LogId),
+    Purge {
+        upto: LogId,
+        /// The purged part of the tail. The writer frees it, which may take milliseconds.
+        evicted: Vec<(LogId, Bytes)>,
+    },
 }
 
 pub(super) struct Shared {
@@ -47,6 +51,10 @@ pub(super) struct State {
     pub committed: Option<LogId>,
     committed_unsaved: bool,
     queue: Vec<Work>,
+    /// The writer has taken work from the queue and not finished it.
+    writing: bool,
+    /// Number of batches that have become durable since the log was opened.
+    batches: u64,
     /// Number of truncations that the map does not know of yet.
     truncations_ahead: usize,
     /// Reason why nothing more is written: the first failure, or closing the log.
@@ -93,6 +101,8 @@ impl State {
             committed,
             committed_unsaved: false,
             queue: Vec::new(),
+            writing: false,
+            batches: 0,
             truncations_ahead: 0,
             stopped: None,
             closing: false,
@@ -111,6 +121,10 @@ impl State {
 
     pub fn stopped(&self) -> Option<&Stopped> {
         self.stopped.as_ref()
+    }
+
+    pub fn pending_write(&self) -> Option<u64> {
+        (self.writing || self.has_work()).then_some(self.batches)
     }
 
     /// Returns whether there is something to write. A committed index alone is written only when
@@ -157,6 +171,7 @@ impl State {
 
     /// Applies changes that have become durable. Positions are relative to `base`.
     pub fn settle(&mut self, changes: impl Iterator<Item = Change>, base: u32) {
+        self.batches += 1;
         for change in changes {
             if matches!(change, Change::Truncated(_)) {
                 self.truncations_ahead -= 1;
@@ -224,8 +239,8 @@ impl Shared {
     pub fn purge(&self, upto: LogId) {
         let mut book = self.book.lock();
         if book.extent.purge(upto) {
-            book.tail.purge(upto.index);
-            self.queue(book, Work::Purge(upto));
+            let evicted = book.tail.purge(upto.index);
+            self.queue(book, Work::Purge { upto, evicted });
         }
     }
 
@@ -302,7 +317,8 @@ impl Shared {
 }
 
 fn take(book: &mut State, emptied: &mut Vec<Work>) -> Option<WriteBatch> {
-    if !book.has_work() {
+    book.writing = book.has_work();
+    if !book.writing {
         return None;
     }
     let committed = book.committed_unsaved;

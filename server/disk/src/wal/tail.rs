@@ -35,11 +35,12 @@ impl Tail {
         }
     }
 
-    /// Removes the entries up to and including `upto`.
-    pub fn purge(&mut self, upto: u64) {
-        while self.first().is_some_and(|first| first <= upto) {
-            self.pop();
-        }
+    /// Removes and returns the entries up to and including `upto`.
+    pub fn purge(&mut self, upto: u64) -> Vec<(LogId, Bytes)> {
+        let count = self.entries.partition_point(|(id, _)| id.index <= upto);
+        let purged: Vec<_> = self.entries.drain(..count).collect();
+        self.bytes -= purged.iter().map(|(_, payload)| cost(payload)).sum::<u64>();
+        purged
     }
 
     /// Removes the oldest entries below `durable_end` while more than `bytes_max` are held. Later

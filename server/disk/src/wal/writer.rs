@@ -160,7 +160,8 @@ impl Writer {
                 self.standing.last = last;
                 self.changes.push(Change::Truncated(last));
             }
-            Work::Purge(upto) => {
+            Work::Purge { upto, evicted } => {
+                drop(evicted);
                 self.batch.purge(upto);
                 self.standing.purged = Some(upto);
                 if self.standing.last.is_none_or(|last| last.index <= upto.index) {
