@@ -36,6 +36,20 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} hears of no leader.'
+      - alert: TenureDiskStalled
+        expr: 'tenure_disk_write_wait_seconds{job=~".*(tenure|etcd).*"} > 5'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'A write to the {{ $labels.disk }} of {{ $labels.instance }} has waited for {{ $value }} s: check its disk.'
+      - alert: TenureLeaderUnreachable
+        expr: 'tenure_leader_unreachable{job=~".*(tenure|etcd).*"} > 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} cannot connect to the leader: check firewalls, DNS and peer URLs.'
       - alert: TenureHighNumberOfLeaderChanges
         expr: 'max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*(tenure|etcd).*"}[15m])) >= 4'
         for: 5m

@@ -10,16 +10,50 @@ use tenure_proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRe
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status};
 
+use crate::node::Node;
+use crate::raft;
+
+#[derive(Clone)]
 pub struct HealthService {
-    pub stopping: Receiver<bool>,
+    health: Receiver<raft::Health>,
+    stopping: Receiver<bool>,
 }
 
 impl HealthService {
-    fn check_of(&self, service: &str) -> Result<HealthCheckResponse, Status> {
+    pub fn new(node: &Node, stopping: Receiver<bool>) -> HealthService {
+        HealthService { health: node.consensus.health(), stopping }
+    }
+
+    fn status(&self, service: &str) -> ServingStatus {
         match service {
-            "" if *self.stopping.borrow() => Ok(answer(ServingStatus::NotServing)),
-            "" => Ok(answer(ServingStatus::Serving)),
-            _ => Err(Status::not_found("unknown service")),
+            "" if *self.stopping.borrow() || self.health.borrow().problem.is_some() => {
+                ServingStatus::NotServing
+            }
+            "" => ServingStatus::Serving,
+            _ => ServingStatus::ServiceUnknown,
+        }
+    }
+
+    fn check_of(&self, service: &str) -> Result<HealthCheckResponse, Status> {
+        match self.status(service) {
+            ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
+            status => Ok(answer(status)),
+        }
+    }
+
+    /// Waits for a status other than `sent`. Returns `None` when this member stops.
+    async fn next_status(&mut self, service: &str, sent: ServingStatus) -> Option<ServingStatus> {
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.stopping.wait_for(|stop| *stop) => return None,
+                changed = self.health.changed() => changed.ok()?,
+            }
+
+            let status = self.status(service);
+            if status != sent {
+                return Some(status);
+            }
         }
     }
 }
@@ -44,22 +78,22 @@ impl Health for HealthService {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
-    /// Sends the current status. When this member stops, the stream ends with a last status, which
-    /// is `NOT_SERVING` unless the service is unknown.
+    /// Sends the current status and each change. When this member stops, the stream ends with a last
+    /// status, which is `NOT_SERVING` unless the service is unknown.
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (now, then) = match self.check_of(&request.into_inner().service) {
-            Ok(now) => (now, ServingStatus::NotServing),
-            Err(_) => (answer(ServingStatus::ServiceUnknown), ServingStatus::ServiceUnknown),
-        };
-        let mut stopping = self.stopping.clone();
-        let end = async move {
-            // An error means that the sender is gone, so the member stops too.
-            let _ = stopping.wait_for(|stop| *stop).await;
-            Ok(answer(then))
-        };
-        Ok(Response::new(Box::pin(stream::iter([Ok(now)]).chain(stream::once(end)))))
+        let service = request.into_inner().service;
+        let first = self.status(&service);
+        let last = if service.is_empty() { ServingStatus::NotServing } else { first };
+
+        let changes =
+            stream::unfold((self.clone(), service, first), |(mut health, service, sent)| async move {
+                let status = health.next_status(&service, sent).await?;
+                Some((status, (health, service, status)))
+            });
+        let statuses = stream::iter([first]).chain(changes).chain(stream::iter([last]));
+        Ok(Response::new(Box::pin(statuses.map(answer).map(Ok))))
     }
 }

@@ -14,7 +14,7 @@ use super::{plain, typed};
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::{CONTENT_TYPE, Counter, Registry};
 use crate::node::{Error, Node, Reader, View};
-use crate::raft::Leadership;
+use crate::raft::{Health, Leadership, Problem};
 use crate::scrape::Scrape;
 
 /// State that the pages report on.
@@ -22,7 +22,9 @@ pub struct Pages {
     reader: Reader,
     view: Arc<View>,
     leadership: tokio::sync::watch::Receiver<Leadership>,
+    health: tokio::sync::watch::Receiver<Health>,
     learning: Arc<AtomicBool>,
+    serving: AtomicBool,
     discovery: Discovery,
     scrape: Scrape,
     healthy: Counter,
@@ -35,6 +37,8 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    Disk,
+    Serving,
 }
 
 impl Check {
@@ -44,15 +48,25 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::Disk => "disk",
+            Check::Serving => "serving",
         }
     }
 }
 
 /// Checks of `/livez`, which tell whether the process should be restarted, and of `/readyz`, which
 /// tell whether it should receive requests.
-const LIVE: &[Check] = &[Check::SerializableRead];
-const READY: &[Check] =
-    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+const LIVE: &[Check] = &[Check::SerializableRead, Check::Disk];
+const READY: &[Check] = &[
+    Check::DataCorruption,
+    Check::SerializableRead,
+    Check::LinearizableRead,
+    Check::NonLearner,
+    Check::Disk,
+    Check::Serving,
+];
+
+const NOT_SERVING: &str = "this member does not serve clients yet";
 
 impl Pages {
     /// `scrape` generates the metrics page of `registry`.
@@ -66,9 +80,16 @@ impl Pages {
             reader: node.reader.clone(),
             view: node.view.clone(),
             leadership: node.consensus.leadership(),
+            health: node.consensus.health(),
             learning: node.members.learning(),
+            serving: AtomicBool::new(false),
             discovery: Discovery::new(node),
         }
+    }
+
+    /// Sets whether clients are served. `/health` and `/readyz` fail while they are not.
+    pub fn set_serving(&self, serving: bool) {
+        self.serving.store(serving, Ordering::Relaxed);
     }
 
     /// Returns the members' URLs for clients.
@@ -115,17 +136,45 @@ impl Pages {
         let serializable = values(query, "serializable").any(|value| value == "true");
         let reason = match self.alarm(&excluded.collect::<Vec<_>>()) {
             Some(alarm) => format!("ALARM {alarm}"),
-            None if !serializable && self.leadership.borrow().lost => "RAFT NO LEADER".to_owned(),
-            None => match self.read(serializable).await {
-                Ok(()) => String::new(),
-                Err(why) => format!("RANGE ERROR:{why}"),
-            },
+            None if !serializable && self.problem() == Some(Problem::NoLeader) => "RAFT NO LEADER".to_owned(),
+            None => self
+                .first_failure(serializable)
+                .await
+                .map(|why| format!("RANGE ERROR:{why}"))
+                .unwrap_or_default(),
         };
         let healthy = reason.is_empty();
         if healthy { &self.healthy } else { &self.unhealthy }.increment(1);
         let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let said = json!({ "health": if healthy { "true" } else { "false" }, "reason": reason });
         plain(status, said.to_string())
+    }
+
+    /// Runs the checks of `/health`. Its serializable form is used as a liveness probe.
+    async fn first_failure(&self, serializable: bool) -> Option<String> {
+        let checks = if serializable { LIVE } else { &[Check::Serving, Check::LinearizableRead] };
+        for check in checks {
+            if let Err(why) = self.check(*check).await {
+                return Some(why);
+            }
+        }
+        None
+    }
+
+    fn problem(&self) -> Option<Problem> {
+        let lost = self.leadership.borrow().lost;
+        self.health.borrow().problem.or(lost.then_some(Problem::NoLeader))
+    }
+
+    /// Fails as soon as a problem is known, instead of waiting for the read's timeout.
+    async fn linearizable_read(&self) -> Result<(), String> {
+        let mut health = self.health.clone();
+        let problem = async { health.wait_for(|health| health.problem.is_some()).await.ok()?.problem };
+        tokio::select! {
+            biased;
+            Some(problem) = problem => Err(problem.to_string()),
+            result = self.read(false) => result,
+        }
     }
 
     /// Returns the first active alarm that is not excluded.
@@ -140,9 +189,7 @@ impl Pages {
             RangeRequest { key: "health".into(), limit: 1, serializable, ..RangeRequest::default() };
         match self.reader.range(None, &request).await {
             Ok(_) => Ok(()),
-            Err(Error::Unavailable(_)) => {
-                Err("the cluster has no leader, or did not answer in time".to_owned())
-            }
+            Err(Error::Unavailable(_)) => Err(Problem::NoLeader.to_string()),
             Err(error) => Err(format!("{error:?}")),
         }
     }
@@ -187,11 +234,17 @@ impl Pages {
                 None => Ok(()),
             },
             Check::SerializableRead => self.read(true).await,
-            Check::LinearizableRead => self.read(false).await,
+            Check::LinearizableRead => self.linearizable_read().await,
             Check::NonLearner if self.learning.load(Ordering::Relaxed) => {
                 Err("not supported for learner".to_owned())
             }
-            Check::NonLearner => Ok(()),
+            Check::Serving if !self.serving.load(Ordering::Relaxed) => Err(NOT_SERVING.to_owned()),
+            Check::NonLearner | Check::Serving => Ok(()),
+            Check::Disk => self
+                .health
+                .borrow()
+                .hung_disk
+                .map_or(Ok(()), |disk| Err(Problem::DiskStalled(disk).to_string())),
         }
     }
 }

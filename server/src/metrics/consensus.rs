@@ -3,21 +3,42 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Counter, Histogram, Registry, Slow};
+use super::{Counter, Gauge, Histogram, Registry, Slow};
 
 pub const BATCH_ENTRIES: &str = "tenure_apply_batch_entries";
 
-/// Leaders as this member sees them.
+/// Leaders as this member sees them, and the failures that make one hand over.
 #[derive(Clone)]
 pub struct Leaders {
     pub changes_seen: Counter,
+    pub handovers: Counter,
+    pub unreachable: Gauge,
+    pub log_wait: Gauge,
+    pub store_wait: Gauge,
 }
 
 impl Leaders {
     pub fn new(registry: &Registry) -> Leaders {
         let changes_seen = registry
             .counter(("etcd_server_leader_changes_seen_total", "Leaders seen, each in its term."), &[]);
-        Leaders { changes_seen }
+        let handovers = (
+            "tenure_leader_handovers_total",
+            "Times that this member gave up the leadership because its disk stalled or no quorum could connect to it.",
+        );
+        let unreachable = (
+            "tenure_leader_unreachable",
+            "Whether this member receives the leader's heartbeats but cannot connect to it.",
+        );
+        let wait =
+            ("tenure_disk_write_wait_seconds", "Time for which the current write has waited for the disk.");
+
+        Leaders {
+            changes_seen,
+            handovers: registry.counter(handovers, &[]),
+            unreachable: registry.gauge(unreachable, &[]),
+            log_wait: registry.gauge(wait, &[("disk", "wal")]),
+            store_wait: registry.gauge(wait, &[("disk", "store")]),
+        }
     }
 }
 

@@ -4,12 +4,15 @@
 //! stream from the leader has ended tries to connect to it, and a refusal means that the leader no
 //! longer runs. A paused leader still accepts connections, as does one behind a network that resets
 //! them, and a machine without power does not answer. The election timeout decides about these.
+//! A firewall that resets and rejects connections looks like an ended process, and a proxy hides one.
+//! A leader that is restarted before the voters have tried to connect tells them so itself.
 //!
 //! Each voter grants an early vote only if it has been refused itself. So a leader that a majority
 //! can reach stays, whatever a single member believes.
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
@@ -18,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::Raft;
+use super::network::{self, Inbound};
 use super::types::{TypeConfig, Vote};
 use crate::peers::Peers;
 
@@ -32,16 +36,82 @@ const SETTLED_AFTER: u32 = 100;
 /// of them, as etcd advises.
 const TURN: u32 = 10;
 
-/// Checks the leader each time a stream from another member has ended, until consensus ends.
-pub async fn run(raft: Raft, peers: Peers, mut stream_ended: mpsc::Receiver<()>) {
-    while stream_ended.recv().await.is_some() {
+/// Handle to the task, which ends with the last handle or with consensus.
+#[derive(Clone)]
+pub struct FailureDetector {
+    stream_ended: mpsc::Sender<()>,
+    resigned: mpsc::Sender<Vote>,
+}
+
+/// Has the leader checked when it is dropped.
+pub struct WatchedStream(mpsc::Sender<()>);
+
+impl Drop for WatchedStream {
+    fn drop(&mut self) {
+        // Fails if a message waits already, which has the same effect.
+        let _ = self.0.try_send(());
+    }
+}
+
+impl FailureDetector {
+    pub fn start(raft: Raft, peers: Peers, inbound: Inbound) -> FailureDetector {
+        let (stream_ended, mut streams) = mpsc::channel(1);
+        let (resigned, mut resignations) = mpsc::channel(1);
+
+        tokio::spawn(async move {
+            loop {
+                let ended = tokio::select! {
+                    biased;
+                    vote = resignations.recv() => vote,
+                    vote = ended_leader(&raft, &peers, &mut streams) => vote,
+                };
+                let Some(ended) = ended else { return };
+                if replace(&raft, &peers, ended, inbound.is_stalled()).await.is_err() {
+                    return;
+                }
+            }
+        });
+        FailureDetector { stream_ended, resigned }
+    }
+
+    /// Returns a guard to hold while a stream from another member is open.
+    pub fn watch_stream(&self) -> WatchedStream {
+        WatchedStream(self.stream_ended.clone())
+    }
+
+    /// Reports that the leader with this vote has been restarted.
+    pub fn resigned(&self, vote: Vote) {
+        // If this fails, the election timeout applies.
+        let _ = self.resigned.try_send(vote);
+    }
+}
+
+/// Tells the voters that this member, which led with `vote`, has been restarted. It asks for votes
+/// after their turns, because voters of earlier versions do not.
+pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
+    let stored = raft.with_raft_state(|state| state.membership_state.effective().clone()).await?;
+    let voters: Vec<u64> = stored.membership().voter_ids().filter(|id| *id != peers.own().0).collect();
+    for (id, peer) in stored.membership().nodes().filter(|(id, _)| voters.contains(id)) {
+        peers.set_addresses(*id, &peer.peer_urls);
+    }
+    join_all(voters.iter().map(|voter| network::resign(&peers, *voter, vote))).await;
+
+    sleep(peers.answer_timeout() / TURN * voters.len() as u32).await;
+    let current = raft.with_raft_state(|state| state.vote_ref().leader_id).await?;
+    if !voters.is_empty() && current == vote.leader_id {
+        raft.trigger().elect(true).await?;
+    }
+    Ok(())
+}
+
+/// Checks the leader each time a stream has ended, and returns its vote once it refuses connections.
+async fn ended_leader(raft: &Raft, peers: &Peers, stream_ended: &mut mpsc::Receiver<()>) -> Option<Vote> {
+    loop {
+        stream_ended.recv().await?;
         let vote = raft.metrics().borrow_watched().vote;
         let leader = vote.leader_id.node_id;
-        if !vote.committed || leader == peers.own().0 || !has_ended(&peers, leader).await {
-            continue;
-        }
-        if replace(&raft, &peers, vote).await.is_err() {
-            return;
+        if vote.committed && leader != peers.own().0 && has_ended(peers, leader).await {
+            return Some(vote);
         }
     }
 }
@@ -60,16 +130,23 @@ async fn has_ended(peers: &Peers, leader: u64) -> bool {
 
 /// Allows this member to vote for another leader, and asks for votes when its turn comes. Gives up
 /// after one election timeout, because an ordinary election begins then.
-async fn replace(raft: &Raft, peers: &Peers, ended: Vote) -> Result<(), Fatal<TypeConfig>> {
+async fn replace(raft: &Raft, peers: &Peers, ended: Vote, stalled: bool) -> Result<(), Fatal<TypeConfig>> {
+    if raft.metrics().borrow_watched().vote != ended {
+        return Ok(());
+    }
+
     let leader = ended.leader_id.node_id;
-    tracing::info!(leader = %MemberId(leader), "the leader's process has ended: electing another");
+    tracing::warn!(
+        leader = %MemberId(leader), address = peers.urls(leader),
+        "the leader's process has ended, or a firewall rejects connections to it: electing another"
+    );
     // The library forgets a leader's lease when the leader resigns. This tells it so in the
     // leader's place, without a successor.
     let resignation = TransferLeaderRequest::new(ended, leader, None);
     // A refusal means that there is a new leader already.
     let _ = raft.handle_transfer_leader(resignation).await?;
     let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader).collect();
-    let Some(place) = voters.iter().position(|id| *id == peers.own().0) else { return Ok(()) };
+    let Some(place) = voters.iter().position(|id| *id == peers.own().0 && !stalled) else { return Ok(()) };
     let election = peers.answer_timeout();
     let mut pause = election / SETTLED_AFTER + election / TURN * place as u32;
     let asking = async {

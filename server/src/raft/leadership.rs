@@ -1,24 +1,20 @@
 //! The current leader, as far as this member knows, and whether it can still be reached. The
-//! library reports the leader, and timeouts tell whether it is silent. A leader that vanished
+//! library reports the leader, and the monitor whether it is silent. A leader that vanished
 //! remains the leader of its term until a quorum has elected another, and a member that is cut off
 //! never learns of that election.
 
 use std::sync::Weak;
-use std::time::Duration;
 
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Instant, ServerState};
 use tenure_data::ids::MemberId;
 use tokio::sync::watch;
 
 use super::types::LeaderTerm;
-use super::{Raft, View};
+use super::{Health, Raft, View};
 use crate::metrics::Leaders;
 use crate::peers::Peers;
 
-/// Silence after which a leader counts as lost, as a fraction of election timeouts. Followers start
-/// an election earlier.
-const SILENCE: (u32, u32) = (3, 2);
 /// Number of election timeouts without a leader after which streams that require one end. The same
 /// value as in etcd.
 const PATIENCE: u32 = 3;
@@ -34,7 +30,8 @@ pub struct Leadership {
     /// This member leads, elected by a quorum in this term.
     pub here: bool,
     /// No leader is known, or it has been silent too long. On the leader: no quorum has answered
-    /// for that long.
+    /// for that long. Also set if this member cannot connect to the leader, or cannot follow it
+    /// because its disk hangs.
     pub lost: bool,
     /// `lost` has been true for three election timeouts.
     pub long_lost: bool,
@@ -61,14 +58,17 @@ pub fn follow(
     raft: Raft,
     peers: Peers,
     view: Weak<View>,
-    election: Duration,
+    mut health: watch::Receiver<Health>,
     leaders: Leaders,
 ) -> watch::Receiver<Leadership> {
     let (tell, leadership) = watch::channel(Leadership::default());
+    let election = peers.answer_timeout();
     let mut reporter = Reporter::default();
     tokio::spawn(async move {
         let mut news = raft.server_metrics();
-        let (mut silent, mut looks_lost) = (false, 0);
+        let mut looks_lost = 0;
+        // After a change, the health still describes the previous leader.
+        let mut just_changed = false;
         let mut last_seen = None;
         loop {
             let metrics = news.borrow_watched().clone();
@@ -77,15 +77,22 @@ pub fn follow(
             {
                 peers.set_addresses(*id, &peer.peer_urls);
             }
-            let leader = metrics.current_leader;
-            let lost = leader.is_none() || silent;
+
+            let Health { silent, left_behind, unsaved_leader, .. } = *health.borrow_and_update();
+            let saved =
+                LeaderTerm { term: metrics.vote.leader_id.term, member: metrics.vote.leader_id.node_id };
+            let unsaved = unsaved_leader.filter(|unsaved| unsaved.member != 0 && *unsaved >= saved);
+            let leader = unsaved.map(|unsaved| unsaved.member).or(metrics.current_leader);
+            let missing = leader.is_none() || silent && !just_changed;
+            let lost = missing || left_behind && !just_changed;
             let now = Leadership {
-                term: metrics.vote.leader_id.term,
+                term: unsaved.unwrap_or(saved).term,
                 leader,
                 here: metrics.state == ServerState::Leader && leader == Some(metrics.id),
                 lost,
                 long_lost: lost && looks_lost >= PATIENCE * LOOKS,
             };
+
             if now.leader.is_some() && now.leader_term() != last_seen {
                 last_seen = now.leader_term();
                 leaders.changes_seen.increment(1);
@@ -94,16 +101,22 @@ pub fn follow(
             if !lost {
                 looks_lost = 0;
             }
-            if let Some(news) = reporter.news(now, looks_lost >= reporter.checks_before_warning()) {
+
+            // The monitor logs why a member is left behind.
+            let long = looks_lost >= reporter.checks_before_warning();
+            if let Some(news) = reporter.news(Leadership { lost: missing, ..now }, long) {
                 news.log(&view);
             }
-            match tokio::time::timeout(election / LOOKS, news.changed()).await {
-                Ok(Ok(())) => silent = false,
-                Ok(Err(_)) => return,
-                Err(_) => {
-                    looks_lost += 1;
-                    silent = is_silent(&raft, election * SILENCE.0 / SILENCE.1).await;
-                }
+
+            just_changed = false;
+            tokio::select! {
+                biased;
+                changed = news.changed() => match changed {
+                    Ok(()) => just_changed = true,
+                    Err(_) => return,
+                },
+                Ok(()) = health.changed() => {}
+                () = tokio::time::sleep(election / LOOKS) => looks_lost += 1,
             }
         }
     });
@@ -178,27 +191,6 @@ impl LeadershipEvent {
                 );
             }
         }
-    }
-}
-
-/// Returns whether the leader has been silent for longer than `bound`. On the leader: whether no
-/// quorum has answered for that long.
-async fn is_silent(raft: &Raft, bound: Duration) -> bool {
-    let acknowledged = {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        if metrics.membership_config.membership().voter_ids().count() <= 1 {
-            return false;
-        }
-        metrics.last_quorum_acked.map(|at| at.elapsed())
-    };
-    let leads = raft.server_metrics().borrow_watched().state == ServerState::Leader;
-    if leads && let Some(acknowledged) = acknowledged {
-        return acknowledged > bound;
-    }
-    match raft.with_raft_state(|state| state.vote_last_modified()).await {
-        Ok(Some(heard)) => heard.elapsed() > bound,
-        Ok(None) | Err(_) => false,
     }
 }
 

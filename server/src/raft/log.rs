@@ -3,8 +3,9 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 
+use futures::{Stream, TryStreamExt, stream};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tenure_disk::wal::Wal;
@@ -12,16 +13,21 @@ use tokio::sync::oneshot;
 
 use super::codec;
 use super::durable::{DurabilityRecorder, Durable};
+use super::log_guard::LogGuard;
 use super::sole_voter::SoleVoter;
 use super::types::{Entry, LeaderTerm, LogId, TypeConfig, Vote};
+use crate::simulation;
 
-/// Maximum size of the entries in one message to a peer, in bytes. A message carries at least one
-/// entry.
-const MESSAGE_BYTES_MAX: u64 = 2 << 20;
+/// Maximum size of the entries that are read at once for a peer or for apply, in bytes. At least one
+/// entry is read.
+const READ_BYTES_MAX: u64 = 2 << 20;
+/// Maximum number of entries that are read at once for apply.
+const APPLY_ENTRIES_MAX: u64 = 4_096;
 
 #[derive(Clone)]
 pub struct Log {
     wal: Wal,
+    guard: LogGuard,
     recorder: DurabilityRecorder,
     sole_voter: SoleVoter,
 }
@@ -31,7 +37,11 @@ impl Log {
         let vote = wal.vote().map(|vote| LeaderTerm { term: vote.term, member: vote.node });
         let recorder =
             DurabilityRecorder::new(wal.state().last.map_or(0, |id| id.index), vote.unwrap_or_default());
-        Log { wal, recorder, sole_voter }
+        Log { guard: LogGuard::new(wal.inspector()), wal, recorder, sole_voter }
+    }
+
+    pub fn guard(&self) -> LogGuard {
+        self.guard.clone()
     }
 
     /// Returns a handle that tells which entries and which vote are on this member's disk.
@@ -55,10 +65,27 @@ impl Log {
         });
     }
 
-    fn read(&self, range: std::ops::Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.wal.read(range, bytes_max)?;
-        entries.into_iter().map(|(id, bytes)| codec::entry(id, bytes)).collect()
+    /// Reads entries, on a blocking thread unless they are in memory.
+    async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
+        let located = self.wal.locate(range, bytes_max);
+        let in_memory = located.is_in_memory();
+        let read = move || located.read()?.into_iter().map(|(id, bytes)| codec::entry(id, bytes)).collect();
+        if in_memory { read() } else { simulation::blocking(read).await.map_err(io::Error::other)? }
     }
+}
+
+fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(start) => start.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(end) => end.saturating_add(1),
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    };
+    start..end
 }
 
 impl RaftLogReader<TypeConfig> for Log {
@@ -66,17 +93,33 @@ impl RaftLogReader<TypeConfig> for Log {
         &mut self,
         range: R,
     ) -> io::Result<Vec<Entry>> {
-        let start = match range.start_bound() {
-            Bound::Included(start) => *start,
-            Bound::Excluded(start) => start.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
-        let end = match range.end_bound() {
-            Bound::Included(end) => end.saturating_add(1),
-            Bound::Excluded(end) => *end,
-            Bound::Unbounded => u64::MAX,
-        };
-        self.read(start..end, u64::MAX)
+        self.read(indexes(&range), u64::MAX).await
+    }
+
+    /// Reads the entries for apply in bounded parts. It yields between two parts, so that apply
+    /// handles one before the next is read.
+    async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: R,
+    ) -> impl Stream<Item = io::Result<Entry>> + Send {
+        let log = &*self;
+        let Range { start, end } = indexes(&range);
+        let first = log.wal.state().last_purged.map_or(start, |purged| start.max(purged.index + 1));
+
+        let parts = stream::try_unfold(first, move |next| async move {
+            if next >= end {
+                return io::Result::Ok(None);
+            }
+            if next > first {
+                tokio::task::yield_now().await;
+            }
+
+            let part = next..end.min(next.saturating_add(APPLY_ENTRIES_MAX));
+            let entries = log.read(part, READ_BYTES_MAX).await?;
+            let next = entries.last().map(|last| last.log_id.index + 1);
+            Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
+        });
+        parts.try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -84,7 +127,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start..end, MESSAGE_BYTES_MAX)
+        self.read(start..end, READ_BYTES_MAX).await
     }
 }
 
@@ -150,6 +193,8 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.guard.check_truncation(last.map_or(0, |id| id.index))?;
+
         self.sole_voter.end();
         let note = self.recorder.truncated(last.map_or(0, |id| id.index));
         self.wal.truncate_after(last.map(|id| id.index));
@@ -162,5 +207,65 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         self.wal.purge(codec::disk_id(&upto));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use futures::StreamExt;
+    use tenure_data::entry::Proposal;
+    use tenure_disk::FakeDisk;
+    use tenure_disk::wal::{self, WalOptions, Workers};
+    use tenure_proto::etcdserverpb::PutRequest;
+    use tenure_proto::internal::{Command, command::Operation};
+
+    use super::*;
+
+    fn id(index: u64) -> wal::LogId {
+        wal::LogId { term: 1, node: 1, index }
+    }
+
+    /// Returns a log with the entries 1 to 6, of which only the last ones are in memory.
+    fn log(value_bytes: usize) -> Log {
+        let options = WalOptions {
+            workers: Workers::Caller,
+            segment_bytes: 1 << 20,
+            tail_bytes_max: 3 << 20,
+            ..WalOptions::default()
+        };
+        let wal = Wal::open(Arc::new(FakeDisk::default()), Path::new("/wal"), options).unwrap();
+
+        let put = PutRequest { value: vec![0; value_bytes].into(), ..PutRequest::default() };
+        let payload =
+            Proposal::encode(Command { operation: Some(Operation::Put(put)), ..Command::default() }, 0);
+        wal.append((1..=6).map(|index| (id(index), payload.clone().into())).collect(), Result::unwrap);
+        Log::new(wal, SoleVoter::new(1))
+    }
+
+    #[tokio::test]
+    async fn apply_gets_all_entries_in_bounded_parts() {
+        let mut log = log(900 << 10);
+        assert!(!log.wal.locate(1..2, READ_BYTES_MAX).is_in_memory());
+
+        let indexes = log.entries_stream(1..7).await.map(|entry| entry.unwrap().log_id.index);
+        let parts: Vec<_> = indexes.ready_chunks(256).collect().await;
+        assert_eq!(parts, [[1, 2], [3, 4], [5, 6]]);
+    }
+
+    #[tokio::test]
+    async fn truncation_of_committed_or_applied_entries_is_fatal() {
+        for (committed, applied) in [(4, 2), (2, 4)] {
+            let mut log = log(1);
+            log.wal.save_committed(Some(id(committed)));
+            log.guard.set_applied_at_start(applied);
+            log.truncate_after(Some(codec::log_id(id(4)))).await.unwrap();
+
+            log.truncate_after(Some(codec::log_id(id(3)))).await.unwrap_err();
+            assert!(log.guard.failure().unwrap().contains("overwrite entry 4"));
+            assert_eq!(log.wal.state().last, Some(id(4)));
+        }
     }
 }

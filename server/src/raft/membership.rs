@@ -16,7 +16,7 @@ use openraft::raft::Precondition;
 use openraft::{ChangeMembers, EntryPayload, Instant};
 
 use super::types::{LogId, Membership, Peer, TypeConfig};
-use super::{Consensus, Unavailable};
+use super::{Consensus, Disk, Unavailable};
 
 /// A member as the consensus sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Follower {
     /// Index up to which the member's log is known to match the leader's.
     pub matched: u64,
     /// Time since the last message that the member has answered was sent. `None` if it never
-    /// answered this leader.
+    /// answered this leader. A member whose disk is stalled counts as silent since the stall began.
     pub heard: Option<Duration>,
 }
 
@@ -103,8 +103,12 @@ impl Consensus {
     pub fn followers(&self) -> Option<BTreeMap<u64, Follower>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let (matched, heard) = (metrics.replication?, metrics.heartbeat?);
+        let election_ms = self.peers.answer_timeout().as_millis() as u64;
         let follower = |(id, matched): (u64, Option<LogId>)| {
-            let heard = heard.get(&id).copied().flatten().map(|at| at.elapsed());
+            let disks = self.contacts.lock().member(id).response.and_then(|it| it.disks).unwrap_or_default();
+            let stalled_ms = Disk::stalled(&disks, election_ms).map_or(0, |disk| disk.wait_ms(&disks));
+            let heard = heard.get(&id).copied().flatten();
+            let heard = heard.map(|at| at.elapsed().max(Duration::from_millis(stalled_ms)));
             (id, Follower { matched: matched.map_or(0, |id| id.index), heard })
         };
         Some(matched.into_iter().filter(|(id, _)| *id != metrics.id).map(follower).collect())

@@ -16,16 +16,25 @@
 //! | store thread    | the database    | batches of writes            | bytes                    | apply waits          |
 //! | replication, heartbeat (library, one of each per follower) | a stream to the follower | the log | the connection's window | stops reading |
 //! | appending (one per incoming stream) | its requests | a leader's entries | 8 MiB not yet written | stops reading |
+//! | heartbeat relay | the latest heartbeat | the leader's heartbeats | 4,096 waiting for the disk | keeps the latest |
+//! | monitor         | the health      | disks, contacts, the clock   |                          |                      |
 //! | receiving a snapshot | a store being filled | pieces       | one at a time            | the sender waits     |
 
 mod answers;
 mod apply;
 mod codec;
+mod config;
+mod contacts;
+mod disks;
 mod durable;
 mod failure_detector;
+mod handover;
+mod health;
 mod leadership;
 mod log;
+mod log_guard;
 mod membership;
+mod monitor;
 mod network;
 mod runtime;
 mod snapshot;
@@ -38,22 +47,24 @@ mod view;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, InitializeError, LinearizableReadError, RaftError};
 use openraft::raft::ClientWriteResult;
-use openraft::{LinearizerOption, ReadPolicy, ServerState, SnapshotPolicy};
+use openraft::{LinearizerOption, ReadPolicy, ServerState};
 use tenure_data::entry::Proposal;
 use tenure_data::load;
-use tenure_disk::wal::Wal;
+use tenure_disk::wal::{Inspector, Wal};
 use tenure_grpc::internal::replication_server::ReplicationServer;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::unconstrained;
 
 pub use apply::{ApplyListener, SkipReason};
+pub use contacts::Link;
+pub use disks::Disk;
+pub use health::{Health, Problem};
 pub use leadership::Leadership;
 pub use membership::{Change, ChangeError, Follower, Participant, Roster};
 pub use types::{Held, LeaderTerm, Reply};
@@ -64,7 +75,10 @@ use crate::metrics::Meters;
 use crate::peers::Peers;
 use answers::FollowerAnswers;
 use apply::StateMachine;
+use contacts::Contacts;
 use durable::Durable;
+use failure_detector::FailureDetector;
+use log_guard::LogGuard;
 use snapshot::OutgoingSnapshots;
 use sole_voter::SoleVoter;
 use types::{CommittedLeaderId, Peer, TypeConfig, Waiting};
@@ -85,14 +99,6 @@ pub struct Options {
     pub record_bytes_max: usize,
     pub meters: Arc<Meters>,
 }
-
-/// Minimum number of entries purged at a time. Purging one by one would write a record for each.
-const PURGE_AT_ONCE: u64 = 1_024;
-/// Maximum number of entries in one message to a peer. Their bytes are bounded too, in `log.rs`.
-const MESSAGE_ENTRIES_MAX: u64 = 4_096;
-/// Maximum time for installing a snapshot on a follower that has received all of it. The library
-/// asks `network.rs` to give up after three quarters of this.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Reason why a request got no response from the cluster. Each variant says whether a proposal may
 /// have been written.
@@ -130,18 +136,17 @@ type Raft = Erased<openraft::Raft<TypeConfig, StateMachine>>;
 pub struct Consensus {
     raft: Raft,
     peers: Peers,
-    taker: network::SnapshotReceiver,
+    replication: ReplicationServer<network::Service>,
     leadership: watch::Receiver<Leadership>,
+    health: watch::Receiver<Health>,
     applied: watch::Receiver<u64>,
     durable: Durable,
     sole_voter: SoleVoter,
     answers: FollowerAnswers,
-    /// The last term in which this member asked another one to lead.
-    transferred: Arc<AtomicU64>,
+    contacts: Contacts,
+    guard: LogGuard,
     /// Notified before each proposal.
     company: Arc<Notify>,
-    /// Receives a message when a stream from another member has ended.
-    stream_ended: mpsc::Sender<()>,
 }
 
 impl Consensus {
@@ -153,13 +158,15 @@ impl Consensus {
         listener: Arc<dyn ApplyListener>,
         peers: Peers,
     ) -> Result<Consensus, StartError> {
-        let config = config(&options)?;
+        let config = config::config(&options)?;
         load::check_agreement(&wal, view.store()).map_err(StartError::new)?;
         let outgoing = OutgoingSnapshots::default();
         let taker =
             network::SnapshotReceiver { view: view.clone(), record_bytes_max: options.record_bytes_max };
         let sole_voter = SoleVoter::new(options.member);
+        let inspector = wal.inspector();
         let log = log::Log::new(wal, sole_voter.clone());
+        let guard = log.guard();
         let durable = log.durable();
         let machine = StateMachine::new(
             sole_voter.clone(),
@@ -172,45 +179,65 @@ impl Consensus {
         );
         let machine = machine.map_err(StartError::new)?;
         let (heavy_log, applied) = (machine.snapshot_due(), machine.applied_index());
-        let transferred = Arc::new(AtomicU64::new(0));
-        let heartbeat = Duration::from_millis(options.heartbeat_ms);
+        guard.set_applied_at_start(*applied.borrow());
+
+        let contacts = Contacts::default();
         let answers = FollowerAnswers::new(options.member);
-        let heartbeats = network::Heartbeats {
-            interval: heartbeat,
-            transferred: transferred.clone(),
-            answers: answers.clone(),
-        };
+        let interval = Duration::from_millis(options.heartbeat_ms);
+        let heartbeats =
+            network::Heartbeats { interval, contacts: contacts.clone(), answers: answers.clone() };
         let network = network::Network::new(peers.clone(), heartbeats, outgoing, options.meters.clone());
         let raft = openraft::Raft::new(options.member, config, network, log, machine).await;
         let raft = Raft::new(raft.map_err(StartError::new)?);
-        let election = Duration::from_millis(options.election_ms);
-        let leaders = options.meters.leaders.clone();
-        let view = Arc::downgrade(&view);
-        let leadership = leadership::follow(raft.clone(), peers.clone(), view, election, leaders);
-        // One message waits at most: the check covers all streams that have ended before it.
-        let (stream_ended, ended) = mpsc::channel(1);
-        tokio::spawn(failure_detector::run(raft.clone(), peers.clone(), ended));
-        let consensus = Consensus {
+        tokio::spawn(keep_log_short(raft.clone(), heavy_log));
+
+        let meters = options.meters.leaders.clone();
+        let parts = monitor::Parts { raft, peers, contacts, guard, applied, meters };
+        Ok(Consensus::supervise(parts, inspector, taker, durable, sole_voter, answers))
+    }
+
+    /// Starts the tasks that detect failures, and returns the handle.
+    fn supervise(
+        parts: monitor::Parts,
+        wal: Inspector,
+        taker: network::SnapshotReceiver,
+        durable: Durable,
+        sole_voter: SoleVoter,
+        answers: FollowerAnswers,
+    ) -> Consensus {
+        let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
+        if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.own().0) {
+            tokio::spawn(failure_detector::announce_restart(raft.clone(), peers.clone(), codec::vote(vote)));
+        }
+
+        let view = Arc::downgrade(&taker.view);
+        let health = monitor::start(parts, wal, view.clone());
+        let leadership = leadership::follow(raft.clone(), peers.clone(), view, health.clone(), meters);
+        let inbound =
+            network::Inbound::start(raft.clone(), guard.clone(), contacts.clone(), peers.answer_timeout());
+        let detector = FailureDetector::start(raft.clone(), peers.clone(), inbound.clone());
+        let replication = network::Service::new(raft.clone(), peers.clone(), taker, inbound, detector);
+
+        let company = Arc::default();
+        Consensus {
             raft,
             peers,
-            taker,
+            replication,
             leadership,
+            health,
             applied,
             durable,
             sole_voter,
             answers,
-            transferred,
-            company: Arc::default(),
-            stream_ended,
-        };
-        tokio::spawn(keep_log_short(consensus.raft.clone(), heavy_log));
-        Ok(consensus)
+            contacts,
+            guard,
+            company,
+        }
     }
 
     /// Returns the gRPC service that answers the other members' calls.
     pub fn replication(&self) -> ReplicationServer<network::Service> {
-        let (raft, peers, taker) = (self.raft.clone(), self.peers.clone(), self.taker.clone());
-        network::Service::new(raft, peers, taker, self.stream_ended.clone())
+        self.replication.clone()
     }
 
     /// Founds a cluster of these members. Each founder calls this with the same members. Does
@@ -246,7 +273,7 @@ impl Consensus {
     /// if this member does not lead. [`Consensus::leadership`] shows whether the transfer
     /// succeeded.
     pub async fn transfer(&self, to: u64) -> Result<(), Unavailable> {
-        self.transferred.store(self.leadership.borrow().term, Ordering::Relaxed);
+        self.contacts.lock().transferred = self.leadership.borrow().term;
         self.raft.trigger().transfer_leader(to).boxed().await.map_err(|_| Unavailable::Stopped)
     }
 
@@ -367,6 +394,21 @@ impl Consensus {
         self.leadership.clone()
     }
 
+    /// Returns a receiver for this member's health.
+    pub fn health(&self) -> watch::Receiver<Health> {
+        self.health.clone()
+    }
+
+    /// Records that a stream of forwarded proposals to or from `member` is open.
+    pub fn link(&self, member: u64) -> Link {
+        self.contacts.link(member)
+    }
+
+    /// Records why such a stream to `member` failed. It is logged if the failure lasts.
+    pub fn link_failed(&self, member: u64, error: String) {
+        self.contacts.lock().member(member).link_error = error;
+    }
+
     pub fn progress(&self) -> Progress {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let index = |id: Option<types::LogId>| id.map_or(0, |id| id.index);
@@ -380,7 +422,8 @@ impl Consensus {
 
     /// Returns why this member can no longer take part, or `None` if it can.
     pub fn failure(&self) -> Option<String> {
-        self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
+        let fatal = self.raft.metrics().borrow_watched().running_state.clone().err();
+        self.guard.failure().or_else(|| fatal.map(|fatal| fatal.to_string()))
     }
 
     pub async fn stop(&self) {
@@ -409,40 +452,6 @@ async fn keep_log_short(raft: Raft, heavy_log: Arc<Notify>) {
             return;
         }
     }
-}
-
-/// Translates etcd's two timeouts into the library's configuration.
-///
-/// A follower of the library that hears nothing waits for the leader's lease, which equals the
-/// maximum timeout, and then for a random time between minimum and maximum. With these values that
-/// makes 0.9 to 1.15 election timeouts. etcd's followers also start at 0.9, because their count
-/// begins with the tick before the leader was lost. They end at 2, which only makes them wait
-/// longer. The random part is a quarter of the timeout: two and a half round trips if the timeout
-/// is ten of them, as etcd advises.
-fn config(options: &Options) -> Result<Arc<openraft::Config>, StartError> {
-    let (earliest, spread) = (options.election_ms * 9 / 10, options.election_ms / 4);
-    // A heartbeat may be late by up to a quarter of its interval.
-    let shortest = ((earliest - spread) / 2).max(options.heartbeat_ms * 5 / 4 + 1);
-    let config = openraft::Config {
-        cluster_name: "tenure".into(),
-        heartbeat_interval: options.heartbeat_ms,
-        heartbeat_min_interval: None,
-        election_timeout_min: shortest,
-        election_timeout_max: shortest + spread,
-        enable_pre_vote: Some(options.pre_vote),
-        // A restarted leader must be elected again: the state that it had applied was not yet
-        // durable in the store.
-        enable_leader_restore: Some(false),
-        allow_log_reversion: Some(false),
-        quorum_loss_probe_interval: Some(2 * options.election_ms + 500),
-        max_payload_entries: MESSAGE_ENTRIES_MAX,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
-        max_in_snapshot_log_to_keep: options.kept_entries,
-        purge_batch_size: PURGE_AT_ONCE,
-        install_snapshot_timeout: SNAPSHOT_TIMEOUT.as_millis() as u64,
-        ..openraft::Config::default()
-    };
-    Ok(Arc::new(config.validate().map_err(StartError::new)?))
 }
 
 /// Error for a member that could not start consensus.

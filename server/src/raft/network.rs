@@ -7,6 +7,8 @@
 //! streams.
 
 mod exchange;
+mod heartbeat;
+mod inbound;
 mod message;
 mod pieces;
 mod service;
@@ -17,7 +19,6 @@ use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -29,29 +30,33 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tenure_data::ids::MemberId;
 use tenure_disk::store::Snapshot as StoreSnapshot;
 use tenure_grpc::internal::replication_client::ReplicationClient;
-use tenure_proto::internal::{AppendRequest, AppendResponse, SnapshotPiece};
+use tenure_proto::internal::SnapshotPiece;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
+pub use inbound::Inbound;
 pub use service::{Service, SnapshotReceiver};
 
 use super::answers::{EntriesInFlight, FollowerAnswers};
+use super::contacts::Contacts;
 use super::snapshot::{Data, OutgoingSnapshots, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
 use crate::background::Background;
-use crate::metrics::{self, Meters, Stopwatch};
+use crate::metrics::{self, Meters};
 use crate::peers::{Lane, Peers};
 use exchange::Exchange;
 use pieces::SnapshotSplitter;
 
+/// Metadata that marks a stream of heartbeats.
+const HEARTBEATS: &str = "tenure-heartbeats";
 /// First pause after a peer could not be reached. Each further pause is twice as long, up to one
 /// election timeout.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -77,9 +82,7 @@ pub struct Network {
 #[derive(Clone)]
 pub struct Heartbeats {
     pub interval: Duration,
-    /// The last term in which this member asked another one to lead. Heartbeats of that term are
-    /// not repeated, because they would make voters reject the next leader.
-    pub transferred: Arc<AtomicU64>,
+    pub contacts: Contacts,
     pub answers: FollowerAnswers,
 }
 
@@ -132,6 +135,8 @@ pub struct Connection {
 struct Silence {
     since: Option<Instant>,
     logged: bool,
+    /// The loss of acknowledged entries has been logged.
+    loss_logged: bool,
 }
 
 impl Connection {
@@ -178,6 +183,7 @@ impl Connection {
         // The library implements its pause after a failure in this stream. Connecting before the
         // first request would skip that pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+        let term = first.vote.leader_id.term;
         // The library shares state between this stream and the next one. So when the responses are
         // dropped, the stream of requests must end, even if the connection still holds it.
         let in_flight = Arc::new(EntriesInFlight::new(self.heartbeats.answers.clone(), self.target));
@@ -203,62 +209,27 @@ impl Connection {
             Err(_) => return Err(self.unreachable("it does not answer in time").into()),
         };
         let target = self.target;
+        let contacts = self.heartbeats.contacts.clone();
         let answers = answers.map(move |answer| {
             let _requests = &end;
             let answer = answer.map_err(|status| lost(target, status.message()))?;
             let answer = message::take_append_response(answer).map_err(|error| lost(target, error))?;
-            if let Ok(Some(durable)) = &answer {
-                in_flight.durable(durable.index);
+            match &answer {
+                Ok(Some(durable)) => {
+                    in_flight.durable(durable.index);
+                    contacts.lock().acknowledge(target, term, durable.index);
+                }
+                // openraft would repeat the request without a pause, for ever.
+                Err(StreamAppendError::Conflict(at))
+                    if contacts.lock().has_acknowledged(target, term, at.index) =>
+                {
+                    return Err(lost(target, "it has lost acknowledged entries"));
+                }
+                _ => {}
             }
             Ok(answer)
         });
         Ok(answers.boxed())
-    }
-
-    /// Sends a heartbeat. Its response counts only if it arrives within one election timeout.
-    async fn beat<S>(&mut self, mut input: S) -> Result<Answers<'static>, RPCError<TypeConfig>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    {
-        let Some(request) = input.next().await else { return Ok(stream::empty().boxed()) };
-        let term = request.vote.leader_id.term;
-        let request = message::append_request(request);
-        let since = Stopwatch::start();
-        let patience = self.peers.answer_timeout();
-        let answer = tokio::time::timeout(patience, self.heartbeat(request, term))
-            .await
-            .map_err(|_| self.unreachable("it does not answer in time"))??;
-        let answer = message::take_append_response(answer).map_err(|error| self.unreachable(error))?;
-        self.meter.answered(since.read());
-        if answer.is_err() {
-            // The peer ends the stream after it has refused a request.
-            self.exchange = None;
-        }
-        Ok(stream::iter([Ok(answer)]).boxed())
-    }
-
-    /// Sends the heartbeat on the open stream, or on a new one if that has ended.
-    async fn heartbeat(
-        &mut self,
-        request: AppendRequest,
-        term: u64,
-    ) -> Result<AppendResponse, Unreachable<TypeConfig>> {
-        let Heartbeats { interval, transferred, answers } = self.heartbeats.clone();
-        let leads_on = || transferred.load(Ordering::Relaxed) != term;
-        if let Some(exchange) = &mut self.exchange
-            && let Ok(answer) = exchange.ask(request.clone(), interval, leads_on).await
-        {
-            return Ok(answer);
-        }
-        self.exchange = None;
-        let client = self.client(Lane::Control)?;
-        let opened = Exchange::open(client, &self.peers, self.target, request.clone(), answers).await;
-        let exchange = self.exchange.insert(opened.map_err(|status| self.refused(&status))?);
-        let answer = exchange.answer(request, interval, leads_on).await;
-        answer.map_err(|status| {
-            self.exchange = None;
-            self.refused(&status)
-        })
     }
 }
 
@@ -276,9 +247,21 @@ impl Connection {
         let since = *self.silence.since.get_or_insert_with(Instant::now);
         if !self.silence.logged && since.elapsed() >= self.peers.answer_timeout() {
             self.silence.logged = true;
-            tracing::warn!(member = %MemberId(self.target), %why, "lost the connection to a member");
+            let address = self.peers.urls(self.target);
+            tracing::warn!(member = %MemberId(self.target), address, %why, "lost the connection to a member");
         }
     }
+}
+
+/// Tells a voter that this member no longer leads with `vote`: a transfer without a successor.
+pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
+    let Some(channel) = peers.channel(voter, Lane::Control) else { return };
+    let request = message::transfer_request(&TransferLeaderRequest::new(vote, peers.own().0, None));
+    let mut client = ReplicationClient::new(channel);
+
+    // After a failure, the voter's election timeout applies.
+    let _ =
+        tokio::time::timeout(peers.answer_timeout(), client.transfer(peers.address(voter, request))).await;
 }
 
 /// Returns the error for a stream of entries that worked and then broke.
@@ -320,11 +303,7 @@ impl NetStreamAppend<TypeConfig> for Connection {
         Box::pin(async move {
             match self.purpose {
                 Purpose::Entries => self.replicate(input).await,
-                Purpose::Heartbeats => {
-                    let answers = self.beat(input).await;
-                    self.note(answers.as_ref().err());
-                    answers
-                }
+                Purpose::Heartbeats => self.beat(input).await,
             }
         })
     }

@@ -106,7 +106,7 @@ impl RemoteLeases {
         if !asking.is_with(leader) {
             let (questions, asked) = questions();
             let request = self.peers.address(leader.member, asked);
-            let mut client = self.client(leader)?;
+            let mut client = self.client(leader, Lane::Forwarding)?;
             // Boxed, because the compiler otherwise cannot resolve the lifetimes when this is
             // spawned.
             let call: BoxFuture<'_, _> = Box::pin(client.renew(request));
@@ -125,7 +125,7 @@ impl RemoteLeases {
         ids: &[LeaseId],
     ) -> Result<Vec<i64>, Unavailable> {
         let ids: Vec<i64> = ids.iter().map(|id| id.0).collect();
-        let (count, mut client) = (ids.len(), self.client(leader)?);
+        let (count, mut client) = (ids.len(), self.client(leader, Lane::Forwarding)?);
         let request = self.address(leader, RenewRequest { ids }, self.timeout);
         let ttls = answered(client.renew_patiently(request).await)?.ttls;
         let fits = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= 0);
@@ -134,7 +134,7 @@ impl RemoteLeases {
 
     /// Returns the remaining seconds of a lease, or `None` if it does not exist.
     pub async fn remaining(&self, leader: LeaderTerm, id: LeaseId) -> Result<Option<i64>, Unavailable> {
-        let mut client = self.client(leader)?;
+        let mut client = self.client(leader, Lane::Forwarding)?;
         let request = self.address(leader, LeaseTimeRequest { id: id.0 }, self.patience);
         let answer = answered(client.lease_time(request).await)?;
         Ok(answer.known.then_some(answer.remaining_s))
@@ -142,13 +142,13 @@ impl RemoteLeases {
 
     /// Returns all leases, the earliest deadline first.
     pub async fn order(&self, leader: LeaderTerm) -> Result<Vec<LeaseId>, Unavailable> {
-        let mut client = self.client(leader)?;
+        let mut client = self.client(leader, Lane::Bulk)?;
         let request = self.address(leader, LeaseOrderRequest {}, self.timeout);
         Ok(answered(client.lease_order(request).await)?.ids.into_iter().map(LeaseId).collect())
     }
 
-    fn client(&self, leader: LeaderTerm) -> Result<ForwardingClient<Channel>, Unavailable> {
-        let channel = self.peers.channel(leader.member, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
+    fn client(&self, leader: LeaderTerm, lane: Lane) -> Result<ForwardingClient<Channel>, Unavailable> {
+        let channel = self.peers.channel(leader.member, lane).ok_or(Unavailable::NoLeader)?;
         // The response lists all leases, so its size has no fixed limit.
         Ok(ForwardingClient::new(channel).max_decoding_message_size(usize::MAX))
     }

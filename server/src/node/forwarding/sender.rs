@@ -2,19 +2,23 @@
 //! decides when and to which member; the pending track the outcomes.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream;
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
 use tenure_data::entry::{Proposal, ProposalTrailer};
 use tenure_grpc::internal::forwarding_client::ForwardingClient;
 use tenure_proto::internal::refused_proposal::Reason;
 use tenure_proto::internal::{ForwardedProposals, RefusedProposal, RefusedProposals};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
+use tonic::transport::Channel;
 
 use super::REFUSALS_MAX;
+use super::leader_stream::questions;
 use super::pending::{Outgoing, PendingProposals, Refusal};
 use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
@@ -51,15 +55,17 @@ impl Sender {
     }
 
     async fn send(&self, leadership: &mut watch::Receiver<Leadership>) {
+        let mut failed = None;
         loop {
             let now = *leadership.borrow_and_update();
             let sending = async {
                 match now.leader_term() {
                     Some(leader_term) if now.here => self.propose(leader_term).await,
                     Some(leader_term) if leader_term.member != self.peers.own().0 => {
-                        let Err(status) = self.forward(leader_term).await;
+                        let Err(status) = self.stay_connected(leader_term, failed == Some(leader_term)).await;
+                        failed = Some(leader_term);
                         self.peers.note_refusal(&status);
-                        tracing::debug!(%status, member = leader_term.member, "the leader takes no proposals");
+                        self.consensus.link_failed(leader_term.member, root_cause(&status));
                     }
                     _ => std::future::pending().await,
                 }
@@ -75,21 +81,55 @@ impl Sender {
         }
     }
 
+    /// Forwards proposals until either connection to the leader fails. An idle stream watches the
+    /// one for renewals and reads, so that the stream of proposals tells the leader that both work.
+    async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
+        let (_open, requests) = questions();
+        let request = self.peers.address(leader_term.member, requests);
+        let mut client = self.client(leader_term, Lane::Forwarding)?;
+        let mut idle: BoxFuture<'_, _> = Box::pin(client.read_index(request));
+        // The first attempt opens both streams at once, because writes wait for it after an election.
+        if is_retry {
+            let opened = idle.await?;
+            idle = Box::pin(std::future::ready(Ok(opened)));
+        }
+
+        let watching = async {
+            idle.await?.into_inner().message().await?;
+            Err(Status::unavailable("the leader ended the stream"))
+        };
+        tokio::select! {
+            biased;
+            failure = self.forward(leader_term) => failure,
+            failure = watching => failure,
+        }
+    }
+
+    fn client(&self, leader_term: LeaderTerm, lane: Lane) -> Result<ForwardingClient<Channel>, Status> {
+        let channel = self.peers.channel(leader_term.member, lane);
+        channel
+            .map(ForwardingClient::new)
+            .ok_or_else(|| Status::unavailable("the leader's address is not known"))
+    }
+
     /// Sends proposals to a leader on another member until that fails.
     async fn forward(&self, leader_term: LeaderTerm) -> Result<Infallible, Status> {
-        let unknown = || Status::unavailable("nobody said where the leader is");
-        let channel = self.peers.channel(leader_term.member, Lane::Forwarding).ok_or_else(unknown)?;
+        let mut client = self.client(leader_term, Lane::Bulk)?;
         let doubtful = self.pending.sent_to(leader_term);
         let pending = self.pending.clone();
         let batches = stream::poll_fn(move |context| {
             let batch = pending.poll_batch(leader_term, context);
             batch.map(|batch| Some(message(leader_term, batch)))
         });
-        let request = self.peers.address(leader_term.member, batches);
-        let mut refusals = ForwardingClient::new(channel).propose(request).await?.into_inner();
+        // The connection owns the stream, which must end with this call.
+        let (_open, closed) = oneshot::channel::<()>();
+        let request = self.peers.address(leader_term.member, batches.take_until(closed));
+        let mut refusals = client.propose(request).await?.into_inner();
         let begun = refusals.message().await?.filter(|first| first.term == leader_term.term);
         let end = begun.and_then(|first| first.earlier_end);
         let end = end.ok_or_else(|| Status::unavailable("it leads in another term"))?;
+        let _link = self.consensus.link(leader_term.member);
+
         let refused = async {
             while let Some(RefusedProposals { refused, .. }) = refusals.message().await? {
                 if !self.refuse(refused, leader_term) {
@@ -171,6 +211,12 @@ impl Sender {
             () = proposing => {}
         }
     }
+}
+
+/// Returns the innermost error, such as that of the name lookup.
+fn root_cause(status: &Status) -> String {
+    let causes = std::iter::successors(status.source(), |&error| error.source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 fn message(leader_term: LeaderTerm, batch: Vec<Outgoing>) -> ForwardedProposals {

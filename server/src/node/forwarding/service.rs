@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::REFUSALS_MAX;
 use crate::node::{Error, Leases, ReadIndex, Writer};
 use crate::peers::Peers;
-use crate::raft::{Consensus, Held, LeaderTerm, Unavailable};
+use crate::raft::{Consensus, Held, LeaderTerm, Link, Unavailable};
 
 /// Clones share their state.
 #[derive(Clone)]
@@ -82,7 +82,8 @@ impl Forwarding for Service {
         };
         let (refuse, refused) = mpsc::channel(REFUSALS_MAX);
         let (parts, batches) = (self.parts.clone(), request.into_inner());
-        let proposing = Proposing { parts, from, turn, number, batches, refuse, refused };
+        let _link = parts.consensus.link(from);
+        let proposing = Proposing { parts, _link, from, turn, number, batches, refuse, refused };
         let first = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
         let refusals = stream::unfold(Some(proposing), |proposing| async move {
             let mut proposing = proposing?;
@@ -170,6 +171,7 @@ impl Forwarding for Service {
 /// State of one stream of proposals from another member.
 struct Proposing {
     parts: Arc<Parts>,
+    _link: Link,
     from: u64,
     turn: Arc<Turn>,
     /// Number of this stream among those of the member.

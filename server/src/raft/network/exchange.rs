@@ -10,6 +10,7 @@ use tenure_proto::internal::{AppendRequest, AppendResponse, append_response::Out
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
@@ -45,7 +46,10 @@ impl Exchange {
         let (questions, asked) = mpsc::channel(UNSENT_MAX);
         let unanswered = VecDeque::from([record.sending(term(&first))]);
         questions.try_send(first).map_err(|_| ended())?;
-        let answers = client.append(peers.address(target, ReceiverStream::new(asked))).await?.into_inner();
+
+        let mut request = peers.address(target, ReceiverStream::new(asked));
+        request.metadata_mut().insert(super::HEARTBEATS, MetadataValue::from_static("1"));
+        let answers = client.append(request).await?.into_inner();
         Ok(Exchange { questions, answers, unanswered, target, record })
     }
 
@@ -85,7 +89,7 @@ impl Exchange {
                 answer = self.answers.message() => {
                     let answer = answer?.ok_or_else(ended)?;
                     let sent = self.unanswered.pop_front();
-                    if let Some(sent) = sent.filter(|_| !matches!(answer.outcome, Some(Outcome::Later(_)) | None)) {
+                    if let Some(sent) = sent.filter(|_| matches!(answer.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_)))) {
                         self.record.add(self.target, sent);
                     }
                     if earlier == 0 {

@@ -107,7 +107,7 @@ pub fn append_response(result: &StreamAppendResult<TypeConfig>) -> AppendRespons
         Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(position_message(id)),
         Err(StreamAppendError::HigherVote(vote)) => Outcome::Later(vote_message(vote)),
     };
-    AppendResponse { outcome: Some(outcome) }
+    AppendResponse { outcome: Some(outcome), disks: None }
 }
 
 pub fn take_append_response(message: AppendResponse) -> io::Result<StreamAppendResult<TypeConfig>> {

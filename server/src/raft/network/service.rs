@@ -18,13 +18,14 @@ use tenure_proto::internal::{
     AppendRequest, AppendResponse, BallotRequest, BallotResponse, SnapshotPiece, SnapshotReceipt,
     TransferRequest, TransferResponse, snapshot_piece::Piece,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::message;
 use super::pieces::{Assembled, SnapshotAssembler, malformed};
+use super::{HEARTBEATS, Inbound, message};
 use crate::background::Background;
 use crate::peers::Peers;
+use crate::raft::failure_detector::FailureDetector;
 use crate::raft::snapshot::{self, Data, Meta, ReceivedState, Snapshot, StateLoader};
 use crate::raft::types::{CommittedLeaderId, TypeConfig, Vote};
 use crate::raft::{Raft, View};
@@ -42,8 +43,8 @@ pub struct Service {
     raft: Raft,
     peers: Peers,
     taker: SnapshotReceiver,
-    /// Receives a message when a stream of entries or heartbeats has ended.
-    stream_ended: mpsc::Sender<()>,
+    inbound: Inbound,
+    detector: FailureDetector,
 }
 
 /// Resources for receiving a snapshot.
@@ -58,10 +59,29 @@ impl Service {
         raft: Raft,
         peers: Peers,
         taker: SnapshotReceiver,
-        stream_ended: mpsc::Sender<()>,
+        inbound: Inbound,
+        detector: FailureDetector,
     ) -> ReplicationServer<Service> {
-        let service = Service { raft, peers, taker, stream_ended };
+        let service = Service { raft, peers, taker, inbound, detector };
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Returns the responses to a stream of heartbeats. The first refusal is the last response.
+    fn heartbeats(
+        &self,
+        requests: Streaming<AppendRequest>,
+        caller: MemberId,
+    ) -> impl Stream<Item = Result<AppendResponse, Status>> + use<> {
+        let state = (self.clone(), requests, self.detector.watch_stream());
+        futures::stream::try_unfold(Some(state), move |state| async move {
+            let Some((service, mut requests, watched)) = state else { return Ok(None) };
+            let Some(message) = requests.message().await? else { return Ok(None) };
+
+            let (request, _) = take(message, caller)?;
+            let (response, accepted) =
+                service.inbound.heartbeat(request).await.map_err(|error| service.stopped(error))?;
+            Ok(Some((response, accepted.then_some((service, requests, watched)))))
+        })
     }
 
     fn stopped<E: std::fmt::Display>(&self, error: E) -> Status {
@@ -78,8 +98,12 @@ impl Replication for Service {
         request: Request<Streaming<AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let caller = self.peers.caller(request.metadata())?;
+        if request.metadata().contains_key(HEARTBEATS) {
+            return Ok(Response::new(self.heartbeats(request.into_inner(), caller).boxed()));
+        }
+
         let waiting = Arc::new(Waiting::default());
-        let input = incoming(request.into_inner(), caller, waiting.clone(), self.stream_ended.clone());
+        let input = incoming(request.into_inner(), caller, waiting.clone(), self);
         let service = self.clone();
         let last = waiting.clone();
         let answers = self
@@ -107,6 +131,10 @@ impl Replication for Service {
         let pre = message.pre;
         let request = message::take_ballot_request(message).map_err(invalid_snapshot)?;
         check_voter(request.vote.leader_id.node_id, caller)?;
+        if let Some(failure) = self.inbound.guard.failure() {
+            return Err(self.stopped(failure));
+        }
+
         let response = if pre { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         let response = response.map_err(|error| self.stopped(error))?;
         Ok(Response::new(message::ballot_response(&response)))
@@ -132,6 +160,13 @@ impl Replication for Service {
         let caller = self.peers.caller_or_removed(request.metadata())?;
         let request = message::take_transfer_request(request.into_inner()).map_err(invalid_snapshot)?;
         check_voter(request.from_leader().leader_id.node_id, caller)?;
+
+        if *request.to_node_id() == caller.0 {
+            self.detector.resigned(*request.from_leader());
+        } else if *request.to_node_id() == self.peers.own().0 && self.inbound.is_stalled() {
+            return Err(Status::unavailable("tenure: this member cannot lead while its disk is stalled"));
+        }
+
         let response =
             self.raft.handle_transfer_leader(request).await.map_err(|error| self.stopped(error))?;
         Ok(Response::new(message::transfer_response(&response)))
@@ -274,13 +309,17 @@ fn incoming(
     requests: Streaming<AppendRequest>,
     caller: MemberId,
     waiting: Arc<Waiting>,
-    ended: mpsc::Sender<()>,
-) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send {
-    futures::stream::unfold((requests, waiting, ended), move |(mut requests, waiting, ended)| async move {
+    service: &Service,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
+    let state = (requests, waiting, service.clone(), service.detector.watch_stream());
+    futures::stream::unfold(state, move |(mut requests, waiting, service, watched)| async move {
         let taken = match requests.message().await {
             Ok(Some(message)) => {
                 let silent = message.silent;
-                take(message, caller).map(|(request, bytes)| Some((request, bytes, silent)))
+                take(message, caller).and_then(|(request, bytes)| {
+                    service.inbound.admit(&request).map_err(|error| service.stopped(error))?;
+                    Ok(Some((request, bytes, silent)))
+                })
             }
             Ok(None) => Ok(None),
             Err(status) => Err(status),
@@ -288,13 +327,11 @@ fn incoming(
         match taken {
             Ok(Some((request, bytes, silent))) => {
                 waiting.hold(bytes, silent).await;
-                return Some((request, (requests, waiting, ended)));
+                return Some((request, (requests, waiting, service, watched)));
             }
             Ok(None) => {}
             Err(status) => *waiting.spoiled.lock() = Some(status),
         }
-        // Fails if a message waits already, which has the same effect.
-        let _ = ended.try_send(());
         None
     })
 }

@@ -1,0 +1,106 @@
+//! The state of this member's contact with each other member, and of its own disks.
+//! The connections and `monitor.rs` share it without involving openraft's task, which may be waiting
+//! for the disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use tenure_proto::internal::DiskReport;
+
+use super::types::LeaderTerm;
+
+/// Handle to the shared state.
+#[derive(Clone, Default)]
+pub struct Contacts(Arc<Mutex<ContactTable>>);
+
+/// Connections reset the durations in this table, and the monitor advances them.
+#[derive(Default)]
+pub struct ContactTable {
+    /// This member's disks.
+    pub disks: DiskReport,
+    /// The latest leader from which a message has arrived.
+    pub leader: LeaderTerm,
+    pub leader_committed: u64,
+    /// Time since a message from the leader. On the leader: since a response from a quorum.
+    pub silent_ms: u64,
+    /// The last term in which this member asked another one to lead.
+    pub transferred: u64,
+    /// The term whose heartbeats are suspended, so that the followers can elect another leader.
+    pub muted: Option<u64>,
+    pub members: BTreeMap<u64, Contact>,
+}
+
+/// Knowledge about one other member.
+#[derive(Clone, Debug, Default)]
+pub struct Contact {
+    /// Number of open streams of forwarded proposals, in either direction.
+    pub links: usize,
+    /// Time without such a stream, while heartbeats got through.
+    pub unlinked_ms: u64,
+    /// The error that ended this member's last stream to it.
+    pub link_error: String,
+    /// Its last response to a heartbeat of this member.
+    pub response: Option<HeartbeatResponse>,
+    /// The term, and the highest index that it has acknowledged to this member as that term's leader.
+    pub acknowledged: (u64, u64),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HeartbeatResponse {
+    pub age_ms: u64,
+    pub round_trip_ms: u64,
+    /// `None` if the member runs an earlier version.
+    pub disks: Option<DiskReport>,
+}
+
+impl Contacts {
+    pub fn lock(&self) -> MutexGuard<'_, ContactTable> {
+        self.0.lock()
+    }
+
+    pub fn link(&self, member: u64) -> Link {
+        let mut table = self.lock();
+        let contact = table.member(member);
+        contact.links += 1;
+        contact.unlinked_ms = 0;
+        Link { contacts: self.clone(), member }
+    }
+}
+
+impl ContactTable {
+    pub fn member(&mut self, member: u64) -> &mut Contact {
+        self.members.entry(member).or_default()
+    }
+
+    pub fn heard_from(&mut self, leader: LeaderTerm, committed: u64) {
+        if leader >= self.leader {
+            self.leader = leader;
+            self.leader_committed = self.leader_committed.max(committed);
+            self.silent_ms = 0;
+        }
+    }
+
+    pub fn acknowledge(&mut self, member: u64, term: u64, index: u64) {
+        let contact = self.member(member);
+        contact.acknowledged = contact.acknowledged.max((term, index));
+    }
+
+    pub fn has_acknowledged(&mut self, member: u64, term: u64, index: u64) -> bool {
+        let (known_term, known_index) = self.member(member).acknowledged;
+        known_term == term && known_index >= index
+    }
+}
+
+/// Evidence that a follower can connect to its leader. Both hold one while the follower's stream of
+/// proposals is open, which followers of all versions keep open at all times.
+pub struct Link {
+    contacts: Contacts,
+    member: u64,
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.contacts.lock().member(self.member).links -= 1;
+    }
+}

@@ -1,0 +1,108 @@
+//! Measures how long this member's writes wait for its disks. Time counts only while the member
+//! runs, so a pause of the process does not look like a hung disk.
+
+use std::sync::Weak;
+
+use futures::FutureExt;
+use tenure_disk::store::Settled;
+use tenure_disk::wal::Inspector;
+use tenure_proto::internal::DiskReport;
+
+use super::View;
+
+/// Each sample lowers a peak by this fraction, which halves it in 44 samples.
+const PEAK_DECAY: u64 = 64;
+
+/// A writer with its own files, which may be on their own device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disk {
+    Log,
+    Store,
+}
+
+impl Disk {
+    /// Returns the first disk whose wait has reached its limit.
+    pub(super) fn stalled(report: &DiskReport, election_ms: u64) -> Option<Disk> {
+        [Disk::Log, Disk::Store].into_iter().find(|disk| disk.wait_ms(report) >= disk.limit_ms(election_ms))
+    }
+
+    /// Returns the first disk whose wait no load explains. A batch of millions of keys can occupy a
+    /// healthy store for more than ten seconds.
+    pub(super) fn hung(report: &DiskReport, election_ms: u64) -> Option<Disk> {
+        let limits = [(Disk::Log, 3 * election_ms), (Disk::Store, 60 * election_ms)];
+        limits.into_iter().find(|(disk, limit_ms)| disk.wait_ms(report) >= *limit_ms).map(|(disk, _)| disk)
+    }
+
+    /// Returns the wait from which the disk is stalled. The store has more time, because it writes
+    /// large batches and requests do not wait for it.
+    pub(super) fn limit_ms(self, election_ms: u64) -> u64 {
+        match self {
+            Disk::Log => election_ms,
+            Disk::Store => 5 * election_ms,
+        }
+    }
+
+    pub(super) fn wait_ms(self, report: &DiskReport) -> u64 {
+        match self {
+            Disk::Log => report.log_wait_ms,
+            Disk::Store => report.store_wait_ms,
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Disk::Log => "write-ahead log",
+            Disk::Store => "store",
+        }
+    }
+}
+
+/// Samples the progress of the log and the store.
+pub struct DiskSampler {
+    wal: Inspector,
+    view: Weak<View>,
+    log_write: Option<u64>,
+    /// Completes when the store has written the entries up to this index.
+    store_write: Option<(Settled, u64)>,
+    report: DiskReport,
+}
+
+impl DiskSampler {
+    pub fn new(wal: Inspector, view: Weak<View>) -> DiskSampler {
+        DiskSampler { wal, view, log_write: None, store_write: None, report: DiskReport::default() }
+    }
+
+    /// Takes a sample, `elapsed_ms` after the previous one.
+    pub fn sample(&mut self, elapsed_ms: u64, applied: u64) -> DiskReport {
+        let previous = std::mem::replace(&mut self.log_write, self.wal.pending_write());
+        let log_waits = previous.is_some() && previous == self.log_write;
+
+        let store_waits = self.poll_store();
+        if !store_waits {
+            self.store_write = self.view.upgrade().map(|view| (view.store().settled(), applied));
+            self.poll_store();
+        }
+
+        let advance = |waits: bool, wait_ms: &mut u64, peak_ms: &mut u64| {
+            *wait_ms = if waits { *wait_ms + elapsed_ms } else { 0 };
+            *peak_ms = (*peak_ms - peak_ms.div_ceil(PEAK_DECAY)).max(*wait_ms);
+        };
+        advance(log_waits, &mut self.report.log_wait_ms, &mut self.report.log_peak_ms);
+        advance(store_waits, &mut self.report.store_wait_ms, &mut self.report.store_peak_ms);
+        self.report
+    }
+
+    /// Returns the index that the store is writing. That is at least the entry after the stored
+    /// ones, because a large entry reaches the store before it counts as applied.
+    pub fn storing(&self) -> u64 {
+        self.store_write.as_ref().map_or(0, |(_, index)| *index).max(self.report.stored + 1)
+    }
+
+    /// Returns whether the store's write still waits.
+    fn poll_store(&mut self) -> bool {
+        if let Some((_, index)) = self.store_write.take_if(|(settled, _)| settled.now_or_never().is_some()) {
+            self.report.stored = index;
+        }
+        self.store_write.is_some()
+    }
+}

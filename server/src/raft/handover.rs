@@ -1,0 +1,112 @@
+//! Decides whether a leader that still sends heartbeats should hand over, and to which voter. It
+//! does so only if another leader would do better, so load that slows all members causes no election.
+
+use tenure_proto::internal::DiskReport;
+
+use super::disks::Disk;
+
+/// A follower's disk is better if its recent waits are shorter than the leader's by this factor.
+const BETTER_BY: u64 = 4;
+/// Followers of earlier versions do not report on their disks. They count as better once the leader
+/// has waited for this multiple of the limit.
+const UNREPORTED_AFTER: u64 = 2;
+
+/// Another voter that responds to heartbeats.
+#[derive(Clone, Copy, Debug)]
+pub struct Voter {
+    pub id: u64,
+    pub matched: u64,
+    pub disks: Option<DiskReport>,
+    /// It cannot connect to the leader.
+    pub disconnected: bool,
+}
+
+/// The cluster as its leader sees it.
+pub struct Cluster {
+    pub election_ms: u64,
+    pub quorum: usize,
+    /// Index that the store is writing.
+    pub storing: u64,
+    pub disks: DiskReport,
+    pub voters: Vec<Voter>,
+}
+
+impl Cluster {
+    /// Returns the successor of a leader whose disk is stalled.
+    pub fn successor_for_disk(&self, disk: Disk) -> Option<u64> {
+        let wait_ms = disk.wait_ms(&self.disks);
+        let is_better = |voter: &&Voter| match (voter.disks, disk) {
+            (None, _) => wait_ms >= UNREPORTED_AFTER * disk.limit_ms(self.election_ms),
+            (Some(theirs), Disk::Log) => theirs.log_peak_ms <= wait_ms / BETTER_BY,
+            // A follower that has not reached the write yet may take just as long for it.
+            (Some(theirs), Disk::Store) => {
+                theirs.store_peak_ms <= wait_ms / BETTER_BY && theirs.stored >= self.storing
+            }
+        };
+
+        // A leader whose log is stalled cannot save its vote for the successor.
+        let votes = self.able_to_vote() + usize::from(disk != Disk::Log);
+        self.best(self.voters.iter().filter(is_better)).filter(|_| votes >= self.quorum)
+    }
+
+    /// Returns the successor of a leader to which no quorum can connect. The election must succeed
+    /// without the leader's vote, because the request for it may not arrive.
+    pub fn successor_for_network(&self) -> Option<u64> {
+        let connected = 1 + self.voters.iter().filter(|voter| !voter.disconnected).count();
+        self.best(self.voters.iter())
+            .filter(|_| connected < self.quorum && self.able_to_vote() >= self.quorum)
+    }
+
+    /// Returns the number of other voters whose log has waited for less than `wait_ms`.
+    pub fn writing_within(&self, wait_ms: u64) -> usize {
+        self.voters.iter().filter(|voter| voter.disks.is_none_or(|disks| disks.log_wait_ms < wait_ms)).count()
+    }
+
+    fn able_to_vote(&self) -> usize {
+        self.writing_within(Disk::Log.limit_ms(self.election_ms))
+    }
+
+    fn best<'a>(&self, voters: impl Iterator<Item = &'a Voter>) -> Option<u64> {
+        voters
+            .filter(|voter| voter.disks.is_none_or(|disks| Disk::stalled(&disks, self.election_ms).is_none()))
+            .max_by_key(|voter| (!voter.disconnected, voter.matched))
+            .map(|voter| voter.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(disks: DiskReport, followers: Option<DiskReport>) -> Cluster {
+        let voters = [2, 3].map(|id| Voter { id, matched: id, disks: followers, disconnected: false });
+        Cluster { election_ms: 1_000, quorum: 2, storing: 50, disks, voters: voters.into() }
+    }
+
+    #[test]
+    fn followers_of_earlier_versions_take_over_after_a_longer_stall() {
+        for (log_wait_ms, successor) in [(1_000, None), (2_000, Some(3))] {
+            let cluster = cluster(DiskReport { log_wait_ms, ..DiskReport::default() }, None);
+            assert_eq!(cluster.successor_for_disk(Disk::Log), successor);
+        }
+    }
+
+    #[test]
+    fn successor_must_have_stored_the_same_entries_much_faster() {
+        let own = DiskReport { store_wait_ms: 5_000, ..DiskReport::default() };
+        for (stored, store_peak_ms, successor) in [(49, 0, None), (50, 4_000, None), (50, 100, Some(3))] {
+            let theirs = DiskReport { stored, store_peak_ms, ..DiskReport::default() };
+            assert_eq!(cluster(own, Some(theirs)).successor_for_disk(Disk::Store), successor);
+        }
+    }
+
+    #[test]
+    fn leader_stays_if_the_others_cannot_elect_a_successor() {
+        let mut cluster = cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, None);
+        cluster.voters.pop();
+        cluster.voters[0].disconnected = true;
+
+        assert_eq!(cluster.successor_for_disk(Disk::Log), None);
+        assert_eq!(cluster.successor_for_network(), None);
+    }
+}

@@ -1,0 +1,42 @@
+//! The ability of this member to serve its clients, as `monitor.rs` determines it.
+
+use std::fmt;
+
+use super::disks::Disk;
+use super::types::LeaderTerm;
+
+/// The health of this member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The reason why clients should use another member.
+    pub problem: Option<Problem>,
+    /// A disk that has been stalled for so long that it is not merely slow.
+    pub hung_disk: Option<Disk>,
+    /// The leader is silent. On the leader: no quorum responds.
+    pub(super) silent: bool,
+    /// The cluster continues without this member, although its leader is not silent.
+    pub(super) left_behind: bool,
+    /// The latest leader, while the log is stalled. openraft reports a leader only after it has
+    /// saved its vote.
+    pub(super) unsaved_leader: Option<LeaderTerm>,
+}
+
+/// Reason why a member cannot serve its clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Problem {
+    DiskStalled(Disk),
+    NoLeader,
+    LeaderUnreachable,
+    QuorumStalled,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Problem::DiskStalled(disk) => write!(f, "the disk of the {} is stalled", disk.name()),
+            Problem::NoLeader => f.write_str("the cluster has no leader, or did not answer in time"),
+            Problem::LeaderUnreachable => f.write_str("this member cannot connect to the leader"),
+            Problem::QuorumStalled => f.write_str("too many followers have stalled disks to commit writes"),
+        }
+    }
+}

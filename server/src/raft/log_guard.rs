@@ -1,0 +1,100 @@
+//! Stops a member whose log contradicts what it has acknowledged or committed. Raft assumes that
+//! this cannot happen, and openraft does not check it. It does happen after a member has lost its
+//! data or was started from an old copy.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use openraft::raft::AppendEntriesRequest;
+use tenure_disk::wal::Inspector;
+
+use super::codec;
+use super::types::{LogId, TypeConfig, Vote};
+
+const REPLACE: &str = "remove this member (tenure member remove), add it again (tenure member add), and \
+                       start it with an empty --data-dir";
+
+/// Checks a leader's requests against this member's log. Clones share the first failure.
+#[derive(Clone)]
+pub struct LogGuard {
+    wal: Inspector,
+    /// After a crash, the store may be ahead of the committed index in the log.
+    applied_at_start: Arc<OnceLock<u64>>,
+    failure: Arc<OnceLock<String>>,
+}
+
+impl LogGuard {
+    pub fn new(wal: Inspector) -> LogGuard {
+        LogGuard { wal, applied_at_start: Arc::default(), failure: Arc::default() }
+    }
+
+    pub fn set_applied_at_start(&self, index: u64) {
+        self.applied_at_start.get_or_init(|| index);
+    }
+
+    /// Returns why this member must stop.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.get().cloned()
+    }
+
+    /// Returns whether this member has granted no later vote. The log knows a vote before any
+    /// candidate can count it.
+    pub fn is_current(&self, vote: &Vote) -> bool {
+        self.wal.vote().is_none_or(|own| codec::vote(own).leader_id <= vote.leader_id)
+    }
+
+    /// Checks that the log still has an entry that this member acknowledged to the current leader.
+    pub fn check_acknowledged(&self, entry: &LogId) -> io::Result<()> {
+        let last = self.wal.last().map(|id| id.index);
+        if last >= Some(entry.index) && !self.differs(entry) {
+            return Ok(());
+        }
+
+        Err(self.fail(format!(
+            "the log has lost entry {}, which this member had acknowledged (it now ends at {}); the data \
+             directory was emptied or replaced by an older copy, or the disk lost writes; {REPLACE}",
+            entry.index,
+            last.unwrap_or(0),
+        )))
+    }
+
+    /// Checks that a request of the current leader agrees with the committed entries.
+    pub fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let committed = self.committed();
+        let ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+
+        // Logs that agree at one index agree at all earlier ones.
+        match ids.take_while(|id| id.index <= committed).last() {
+            Some(id) if self.differs(id) => Err(self.diverged(id.index)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that no entry after `last` is committed.
+    pub fn check_truncation(&self, last: u64) -> io::Result<()> {
+        if last < self.committed() { Err(self.diverged(last + 1)) } else { Ok(()) }
+    }
+
+    fn committed(&self) -> u64 {
+        let committed = self.wal.committed().map(|id| id.index);
+        committed.max(self.applied_at_start.get().copied()).unwrap_or(0)
+    }
+
+    /// Entry 0 is exempt: each founder writes it under its own id.
+    fn differs(&self, entry: &LogId) -> bool {
+        entry.index > 0 && self.wal.id(entry.index).is_some_and(|own| own != codec::disk_id(entry))
+    }
+
+    fn diverged(&self, index: u64) -> io::Error {
+        self.fail(format!(
+            "the leader would overwrite entry {index}, which is committed on this member; it was probably \
+             elected by a member that had lost its data; this member may have the only copy of \
+             acknowledged writes, so save them (tenure snapshot save --data-dir); then restore the \
+             cluster from that file, or {REPLACE}"
+        ))
+    }
+
+    fn fail(&self, message: String) -> io::Error {
+        io::Error::other(self.failure.get_or_init(|| message).clone())
+    }
+}

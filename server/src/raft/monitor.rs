@@ -1,0 +1,314 @@
+//! Detects failures that leave a member running: stalled disks, and links that work in one direction
+//! only. It publishes the member's [`Health`], keeps a stalled member from campaigning, and makes a
+//! leader hand over.
+//!
+//! Durations are counted in ticks of this task, so a process that was paused first gets the time to
+//! read what has arrived. The task never waits for openraft, which may be waiting for the disk.
+
+use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::VoteRequest;
+use openraft::type_config::alias::InstantOf;
+use tenure_data::ids::MemberId;
+use tenure_disk::wal::Inspector;
+use tenure_proto::internal::DiskReport;
+use tokio::sync::watch;
+
+use super::contacts::{ContactTable, Contacts};
+use super::disks::{Disk, DiskSampler};
+use super::handover::{Cluster, Voter};
+use super::health::{Health, Problem};
+use super::log_guard::LogGuard;
+use super::types::{LeaderTerm, TypeConfig, Vote};
+use super::{Raft, View};
+use crate::metrics::Leaders;
+use crate::peers::Peers;
+
+type Metrics = openraft::RaftMetrics<TypeConfig>;
+
+/// Number of ticks per election timeout.
+const TICKS: u64 = 10;
+/// Silence after which the leader, or its quorum, is lost. Followers start an election earlier.
+const SILENT_TICKS: u64 = 15;
+/// A leader without a quorum suspends and resumes its heartbeats in periods of this length, which
+/// is enough for an election.
+const MUTED_TICKS: u64 = 25;
+/// Silence after which even a stalled member campaigns: it may be the only one that can win.
+const LAST_RESORT_TICKS: u64 = 30;
+/// Maximum age of a heartbeat or response that shows that the other member is running.
+const FRESH_TICKS: u64 = 5;
+/// Time that a leader gives a follower to connect: one failed attempt, and the round trips of the
+/// next one.
+const CONNECT_TICKS: u64 = 12;
+const CONNECT_ROUND_TRIPS: u64 = 8;
+/// Time after which a follower reports that it cannot connect.
+const UNREACHABLE_TICKS: u64 = 20;
+/// Pause after a handover for network reasons that produced no other leader.
+const RETRY_TICKS: u64 = 600;
+/// A stall is long after this multiple of the disk's limit.
+const LONG_AFTER: u64 = 3;
+
+#[derive(Clone)]
+pub struct Parts {
+    pub raft: Raft,
+    pub peers: Peers,
+    pub contacts: Contacts,
+    pub guard: LogGuard,
+    pub applied: watch::Receiver<u64>,
+    pub meters: Leaders,
+}
+
+struct Monitor {
+    parts: Parts,
+    sampler: DiskSampler,
+    election_ms: u64,
+    tick_ms: u64,
+    health: watch::Sender<Health>,
+    /// The values of the previous tick.
+    vote: Option<Vote>,
+    quorum_acked: Option<InstantOf<TypeConfig>>,
+    stalled: Option<Disk>,
+    /// Members whose missing link has been logged.
+    unlinked: BTreeSet<u64>,
+    /// Ticks until the next handover for network reasons is allowed.
+    retry_ticks: u64,
+}
+
+/// Starts the task, which ends with consensus.
+pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<Health> {
+    let election_ms = parts.peers.answer_timeout().as_millis() as u64;
+    let (health, receiver) = watch::channel(Health::default());
+    let mut metrics = parts.raft.server_metrics();
+    let monitor = Monitor {
+        parts,
+        sampler: DiskSampler::new(wal, view),
+        election_ms,
+        tick_ms: election_ms.div_ceil(TICKS),
+        health,
+        vote: None,
+        quorum_acked: None,
+        stalled: None,
+        unlinked: BTreeSet::new(),
+        retry_ticks: 0,
+    };
+
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = async { while metrics.changed().await.is_ok() {} } => {}
+            () = monitor.run() => {}
+        }
+    });
+    receiver
+}
+
+impl Monitor {
+    async fn run(mut self) {
+        let mut metrics = self.parts.raft.server_metrics();
+        while self.parts.guard.failure().is_none() {
+            drop(metrics.borrow_and_update());
+            self.tick();
+
+            // A member that has waited for a leader is healthy as soon as there is one.
+            let silent = self.health.borrow().silent;
+            tokio::select! {
+                biased;
+                Ok(()) = metrics.changed(), if silent => {}
+                () = tokio::time::sleep(Duration::from_millis(self.tick_ms)) => {}
+            }
+        }
+
+        // In its own task, because this one is cancelled as soon as consensus ends.
+        let raft = self.parts.raft;
+        tokio::spawn(async move { raft.shutdown().await });
+    }
+
+    fn tick(&mut self) {
+        let metrics = self.parts.raft.metrics().borrow_watched().clone();
+        let applied = *self.parts.applied.borrow();
+        let disks = self.sampler.sample(self.tick_ms, applied);
+        self.report_disks(&disks);
+
+        let contacts = self.parts.contacts.clone();
+        let mut table = contacts.lock();
+        table.disks = disks;
+        let own = LeaderTerm { term: metrics.current_term, member: metrics.id };
+        let leads = metrics.state == ServerState::Leader && table.leader <= own;
+        self.advance(&mut table, &metrics, leads);
+
+        let silent_ticks = table.silent_ms / self.tick_ms;
+        let overdue = silent_ticks.checked_sub(SILENT_TICKS);
+        let muted = leads && overdue.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
+        table.muted = muted.then_some(own.term);
+        self.parts.raft.runtime_config().elect(self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS);
+
+        let cluster_problem = if leads { self.lead(&mut table, &metrics) } else { self.follow(&mut table) };
+        let unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
+        self.parts.meters.unreachable.set(u8::from(unreachable));
+
+        // A stall matters to clients if it lasts, or if the other members are getting ahead.
+        let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
+        let behind = committed > applied;
+        let hung_disk = Disk::hung(&disks, self.election_ms);
+        let disk_problem = Disk::stalled(&disks, LONG_AFTER * self.election_ms)
+            .or(self.stalled.filter(|disk| *disk == Disk::Log && behind))
+            .map(Problem::DiskStalled);
+        let health = Health {
+            problem: disk_problem.or(overdue.map(|_| Problem::NoLeader)).or(cluster_problem),
+            hung_disk,
+            silent: overdue.is_some(),
+            left_behind: unreachable || hung_disk.is_some() && behind,
+            unsaved_leader: (self.stalled == Some(Disk::Log)).then_some(table.leader),
+        };
+        self.health.send_if_modified(|known| std::mem::replace(known, health) != health);
+    }
+
+    fn report_disks(&mut self, disks: &DiskReport) {
+        self.parts.meters.log_wait.set(Duration::from_millis(disks.log_wait_ms));
+        self.parts.meters.store_wait.set(Duration::from_millis(disks.store_wait_ms));
+
+        let stalled = Disk::stalled(disks, self.election_ms);
+        match (std::mem::replace(&mut self.stalled, stalled), stalled) {
+            (before, Some(disk)) if before != stalled => tracing::warn!(
+                waited_ms = disk.wait_ms(disks),
+                "{}: a write does not complete; check the device and its file system",
+                Problem::DiskStalled(disk)
+            ),
+            (Some(disk), None) => tracing::info!("the disk of the {} has recovered", disk.name()),
+            _ => {}
+        }
+    }
+
+    /// Adds one tick to the ages of all messages.
+    fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, leads: bool) {
+        let membership = metrics.membership_config.membership();
+        let elected = self.vote.replace(metrics.vote) != Some(metrics.vote) && metrics.vote.committed;
+        let quorum_acked = metrics.last_quorum_acked.map(|at| *at);
+        let acked = std::mem::replace(&mut self.quorum_acked, quorum_acked) != quorum_acked;
+        let has_quorum = leads && (acked || membership.voter_ids().eq([metrics.id]));
+        table.silent_ms = if elected || has_quorum { 0 } else { table.silent_ms + self.tick_ms };
+
+        table.members.retain(|id, contact| contact.links > 0 || membership.get_node(id).is_some());
+        for contact in table.members.values_mut() {
+            if let Some(response) = &mut contact.response {
+                response.age_ms += self.tick_ms;
+            }
+            if elected {
+                contact.unlinked_ms = 0;
+            }
+        }
+
+        if elected {
+            self.unlinked.clear();
+        }
+        self.retry_ticks = self.retry_ticks.saturating_sub(1);
+    }
+
+    /// Checks that this member can connect to the leader whose heartbeats it receives.
+    fn follow(&mut self, table: &mut ContactTable) -> Option<Problem> {
+        let leader = table.leader.member;
+        let heard = leader != 0 && table.silent_ms <= FRESH_TICKS * self.tick_ms;
+        if heard {
+            self.retry_ticks = 0;
+        }
+
+        let contact = table.member(leader);
+        contact.unlinked_ms =
+            if heard && contact.links == 0 { contact.unlinked_ms + self.tick_ms } else { 0 };
+        let unreachable = contact.unlinked_ms >= UNREACHABLE_TICKS * self.tick_ms;
+
+        // Logged earlier, so that the log has the cause even if the leader hands over in time.
+        if contact.unlinked_ms >= self.election_ms && self.stalled.is_none() && self.unlinked.insert(leader) {
+            tracing::warn!(
+                leader = %MemberId(leader), address = self.parts.peers.urls(leader), error = contact.link_error,
+                "cannot connect to the leader although its heartbeats arrive; check firewalls, DNS and its peer URLs"
+            );
+        } else if contact.links > 0 && self.unlinked.remove(&leader) {
+            tracing::info!(leader = %MemberId(leader), "connected to the leader again");
+        }
+        unreachable.then_some(Problem::LeaderUnreachable)
+    }
+
+    /// Hands over if another member would be a better leader.
+    fn lead(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Problem> {
+        let membership = metrics.membership_config.membership();
+        let others = membership.voter_ids().filter(|id| *id != metrics.id);
+        let cluster = Cluster {
+            election_ms: self.election_ms,
+            quorum: membership.voter_ids().count() / 2 + 1,
+            storing: self.sampler.storing(),
+            disks: table.disks,
+            voters: others.filter_map(|id| self.voter(table, metrics, id)).collect(),
+        };
+
+        if table.transferred != metrics.current_term
+            && let Some((successor, cause)) = self.successor(&cluster)
+        {
+            tracing::warn!(to = %MemberId(successor), "handing over the leadership: {cause}");
+            self.parts.meters.handovers.increment(1);
+            table.transferred = metrics.current_term;
+            let timeout = 2 * self.parts.peers.answer_timeout();
+            tokio::spawn(hand_over(self.parts.raft.clone(), metrics.current_term, successor, timeout));
+        }
+
+        let writing = cluster.writing_within(LONG_AFTER * self.election_ms);
+        (writing < cluster.voters.len() && writing + 1 < cluster.quorum).then_some(Problem::QuorumStalled)
+    }
+
+    fn successor(&mut self, cluster: &Cluster) -> Option<(u64, String)> {
+        if let Some(disk) = self.stalled {
+            return Some((cluster.successor_for_disk(disk)?, Problem::DiskStalled(disk).to_string()));
+        }
+
+        let successor = cluster.successor_for_network().filter(|_| self.retry_ticks == 0)?;
+        self.retry_ticks = RETRY_TICKS;
+        Some((successor, "no quorum can connect to this member".to_owned()))
+    }
+
+    /// Checks a voter's link to this leader. Returns `None` if it does not respond to heartbeats.
+    fn voter(&mut self, table: &mut ContactTable, metrics: &Metrics, id: u64) -> Option<Voter> {
+        let contact = table.member(id);
+        let Some(response) = contact.response.filter(|it| it.age_ms <= FRESH_TICKS * self.tick_ms) else {
+            contact.unlinked_ms = 0;
+            return None;
+        };
+
+        // A follower connects only after it has saved its vote.
+        let saving = response.disks.is_some_and(|disks| disks.log_wait_ms > 0);
+        if contact.links == 0 && !saving {
+            contact.unlinked_ms += self.tick_ms;
+        }
+        let allowed_ms = CONNECT_TICKS * self.tick_ms + CONNECT_ROUND_TRIPS * response.round_trip_ms;
+        let disconnected = contact.unlinked_ms > allowed_ms;
+
+        if disconnected && self.unlinked.insert(id) {
+            let own = metrics.membership_config.membership().get_node(&metrics.id);
+            tracing::warn!(
+                member = %MemberId(id), address = own.map(|own| own.peer_urls.join(",")),
+                "a follower responds to heartbeats but cannot connect to this member's address; check firewalls and DNS"
+            );
+        } else if contact.links > 0 {
+            self.unlinked.remove(&id);
+        }
+
+        let matched = metrics.replication.as_ref()?.get(&id)?.map_or(0, |entry| entry.index);
+        Some(Voter { id, matched, disks: response.disks, disconnected })
+    }
+}
+
+/// Transfers the leadership of `term`, and steps down unless a later term begins within `timeout`.
+/// openraft would wait for ever if no other member can reach this one, even if they elect no leader.
+async fn hand_over(raft: Raft, term: u64, successor: u64, timeout: Duration) -> Option<()> {
+    raft.trigger().transfer_leader(successor).await.ok()?;
+    tokio::time::sleep(timeout).await;
+
+    // No member has the id 0, and the vote for any real candidate of that term ranks higher.
+    let last = raft.data_metrics().borrow_watched().last_log;
+    let mut request = VoteRequest::new(Vote::new(term + 1, 0), last);
+    request.leadership_transfer = true;
+    raft.vote(request).await.ok().map(drop)
+}

@@ -1,0 +1,107 @@
+//! Sends a leader's heartbeats to one follower, and records what the responses say about it.
+
+use futures::{Stream, StreamExt, stream};
+use openraft::errors::{RPCError, Unreachable};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use tenure_data::ids::MemberId;
+use tenure_proto::internal::{AppendRequest, AppendResponse};
+
+use super::exchange::Exchange;
+use super::{Answers, Connection, Heartbeats, message};
+use crate::metrics::Stopwatch;
+use crate::peers::Lane;
+use crate::raft::contacts::HeartbeatResponse;
+use crate::raft::types::TypeConfig;
+
+impl Connection {
+    /// Sends a heartbeat, unless heartbeats are suspended.
+    pub(super) async fn beat<S>(&mut self, mut input: S) -> Result<Answers<'static>, RPCError<TypeConfig>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let Some(request) = input.next().await else { return Ok(stream::empty().boxed()) };
+        if self.heartbeats.contacts.lock().muted == Some(request.vote.leader_id.term) {
+            return Err(self.unreachable("heartbeats are suspended without a quorum").into());
+        }
+
+        let result = self.round_trip(request).await.map_err(RPCError::from);
+        self.note(result.as_ref().err());
+        Ok(stream::iter([Ok(result?)]).boxed())
+    }
+
+    /// Returns the response to a heartbeat, if it arrives within one election timeout.
+    async fn round_trip(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<StreamAppendResult<TypeConfig>, Unreachable<TypeConfig>> {
+        let term = request.vote.leader_id.term;
+        if let Some(matched) = request.prev_log_id {
+            // It may have come from a snapshot, which the stream of entries does not see.
+            self.heartbeats.contacts.lock().acknowledge(self.target, term, matched.index);
+        }
+
+        let since = Stopwatch::start();
+        let timeout = self.peers.answer_timeout();
+        let response = tokio::time::timeout(timeout, self.heartbeat(message::append_request(request), term))
+            .await
+            .map_err(|_| self.unreachable("it does not answer in time"))??;
+        let round_trip = since.read();
+        self.meter.answered(round_trip);
+
+        let record = HeartbeatResponse {
+            age_ms: 0,
+            round_trip_ms: round_trip.as_millis() as u64,
+            disks: response.disks,
+        };
+        let result = message::take_append_response(response).map_err(|error| self.unreachable(error))?;
+        self.heartbeats.contacts.lock().member(self.target).response = result.is_ok().then_some(record);
+        if result.is_err() {
+            // The peer ends the stream after it has refused a request.
+            self.exchange = None;
+        }
+
+        match result {
+            Err(StreamAppendError::Conflict(entry)) => Err(self.report_loss(entry.index)),
+            result => Ok(result),
+        }
+    }
+
+    fn report_loss(&mut self, index: u64) -> Unreachable<TypeConfig> {
+        if !std::mem::replace(&mut self.silence.loss_logged, true) {
+            tracing::error!(
+                member = %MemberId(self.target), address = self.peers.urls(self.target), index,
+                "a member has lost log entries that it had acknowledged; remove it, and add it again with an empty data directory"
+            );
+        }
+        self.unreachable("it has lost acknowledged entries")
+    }
+
+    /// Sends the heartbeat on the open stream, or on a new one if that has ended.
+    async fn heartbeat(
+        &mut self,
+        request: AppendRequest,
+        term: u64,
+    ) -> Result<AppendResponse, Unreachable<TypeConfig>> {
+        let Heartbeats { interval, contacts, answers } = self.heartbeats.clone();
+        // Repetitions would otherwise make the voters reject the next leader.
+        let leads_on = || {
+            let table = contacts.lock();
+            table.transferred != term && table.muted != Some(term)
+        };
+        if let Some(exchange) = &mut self.exchange
+            && let Ok(answer) = exchange.ask(request.clone(), interval, leads_on).await
+        {
+            return Ok(answer);
+        }
+
+        self.exchange = None;
+        let client = self.client(Lane::Control)?;
+        let opened = Exchange::open(client, &self.peers, self.target, request.clone(), answers).await;
+        let exchange = self.exchange.insert(opened.map_err(|status| self.refused(&status))?);
+        let answer = exchange.answer(request, interval, leads_on).await;
+        answer.map_err(|status| {
+            self.exchange = None;
+            self.refused(&status)
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! Checks a leader's requests before openraft sees them, and responds to its heartbeats.
+//!
+//! openraft responds to a heartbeat only when all entries that arrived before it are durable. Reads
+//! and renewals would then wait for this member's disk. A leader only needs to know that no later
+//! vote was granted, so the response is sent from here and openraft gets the heartbeat afterwards.
+
+use std::io;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use tenure_proto::internal::AppendResponse;
+use tokio::sync::watch;
+
+use super::message;
+use crate::raft::Raft;
+use crate::raft::contacts::Contacts;
+use crate::raft::disks::Disk;
+use crate::raft::log_guard::LogGuard;
+use crate::raft::types::{LeaderTerm, TypeConfig};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+/// Maximum number of heartbeats that openraft gets per election timeout. Every read causes one.
+const RELAYS_PER_TIMEOUT: u32 = 100;
+/// Maximum number of heartbeats that wait in openraft for the disk.
+const RELAYED_MAX: usize = 4_096;
+
+/// A follower's side of the connections from leaders. Clones share their state.
+#[derive(Clone)]
+pub struct Inbound {
+    raft: Raft,
+    pub(super) guard: LogGuard,
+    contacts: Contacts,
+    election: Duration,
+    /// The latest heartbeat for openraft.
+    latest: watch::Sender<Option<Request>>,
+}
+
+impl Inbound {
+    pub fn start(raft: Raft, guard: LogGuard, contacts: Contacts, election: Duration) -> Inbound {
+        let (latest, heartbeats) = watch::channel(None);
+        tokio::spawn(relay(raft.clone(), heartbeats, election / RELAYS_PER_TIMEOUT));
+        Inbound { raft, guard, contacts, election, latest }
+    }
+
+    /// Returns whether this member should not become the leader.
+    pub fn is_stalled(&self) -> bool {
+        Disk::stalled(&self.contacts.lock().disks, self.election.as_millis() as u64).is_some()
+    }
+
+    /// Checks a request for openraft, and records the contact with the leader.
+    pub(super) fn admit(&self, request: &Request) -> io::Result<()> {
+        if let Some(failure) = self.guard.failure() {
+            return Err(io::Error::other(failure));
+        }
+
+        if self.guard.is_current(&request.vote) {
+            self.guard.check_append(request)?;
+            let leader =
+                LeaderTerm { term: request.vote.leader_id.term, member: request.vote.leader_id.node_id };
+            self.contacts.lock().heard_from(leader, request.leader_commit.map_or(0, |id| id.index));
+        }
+        Ok(())
+    }
+
+    /// Returns the response to a heartbeat, and whether it was accepted.
+    pub(super) async fn heartbeat(&self, request: Request) -> io::Result<(AppendResponse, bool)> {
+        let result = self.accept(request).await?;
+        let disks = Some(self.contacts.lock().disks);
+        Ok((AppendResponse { disks, ..message::append_response(&result) }, result.is_ok()))
+    }
+
+    async fn accept(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
+        let stopped = || io::Error::other("consensus has stopped");
+        if !self.guard.is_current(&request.vote) || !request.entries.is_empty() {
+            self.admit(&request)?;
+            let result = self.raft.stream_append(stream::iter([request])).boxed().next().await;
+            return result.ok_or_else(stopped)?.map_err(io::Error::other);
+        }
+
+        let matched = request.prev_log_id;
+        if let Some(lost) = matched.filter(|entry| self.guard.check_acknowledged(entry).is_err()) {
+            return Ok(Err(StreamAppendError::Conflict(lost)));
+        }
+
+        self.admit(&request)?;
+        self.latest.send(Some(request)).map_err(|_| stopped())?;
+        Ok(Ok(matched))
+    }
+}
+
+/// Passes heartbeats to openraft until it stops. Of those that arrive within `pause`, it gets the
+/// last one.
+async fn relay(raft: Raft, heartbeats: watch::Receiver<Option<Request>>, pause: Duration) {
+    let requests = stream::unfold(heartbeats, |mut heartbeats| async move {
+        tokio::time::sleep(pause).await;
+        heartbeats.changed().await.ok()?;
+        let request = heartbeats.borrow_and_update().clone()?;
+        Some((request, heartbeats))
+    });
+
+    let mut results =
+        requests.map(|request| raft.append_entries(request)).buffer_unordered(RELAYED_MAX).boxed();
+    while let Some(Ok(_)) = results.next().await {}
+}
