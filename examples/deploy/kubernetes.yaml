@@ -155,11 +155,11 @@ spec:
               port: metrics
             periodSeconds: 5
             timeoutSeconds: 3
-          # The peer port is open from the start, even without a quorum. Restarting a member would
-          # not restore the quorum.
+          # The metrics port is open from the start, even while the store loads or without a quorum.
+          # Restarting a member would help with neither.
           livenessProbe:
             tcpSocket:
-              port: peer
+              port: metrics
             initialDelaySeconds: 30
             periodSeconds: 10
             failureThreshold: 6

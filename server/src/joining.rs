@@ -3,11 +3,14 @@
 //! theirs, or fails with the reason.
 //!
 //! A member that lost its data must not return under its old id. It has made promises to the others
-//! (votes, entries on its disk) that it no longer knows of.
-//!
-//! This module only decides. `tenure_data::data_dir` stores the identity.
+//! (votes, entries on its disk) that it no longer knows of. Silence proves nothing, so an identity is
+//! not enough to take part in Raft: see [`Admission`].
+
+mod admission;
+mod storage;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +25,8 @@ use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember};
 use crate::config::ClusterState;
 use crate::peers;
 use crate::transport::net::Net;
+pub use admission::{Admission, introduction};
+pub use storage::open_incarnations;
 
 /// Number of attempts of a joining member before it gives up. The member that answered `member add`
 /// may have done so before all others knew of the addition.
@@ -42,12 +47,25 @@ pub enum Error {
     )]
     NobodyToAsk,
     #[error(
-        "member {0} has already been bootstrapped: the others know it, but its data directory is empty; restore that, or remove \
-         the member and add it anew under a new id (etcdctl member remove {0}; etcdctl member add)"
+        "member {0} has already been bootstrapped: the others know it with data that its directory lacks; restore that, or remove \
+         the member and add it anew under a new id (etcdctl member remove {0}; etcdctl member add), then start it with an empty \
+         --data-dir and --initial-cluster-state=existing. If a majority lost its data, first start a member that has it with \
+         --force-new-cluster"
     )]
     AlreadyBootstrapped(MemberId),
     #[error(
-        "member {0} was removed from the cluster, and its id never returns; add it anew (etcdctl member add)"
+        "member {0} has already been bootstrapped: its Raft log files are missing; was another --wal-dir given before? Otherwise \
+         replace the member (etcdctl member remove {0}; etcdctl member add), then start it with an empty --data-dir and \
+         --initial-cluster-state=existing. If it is the only member, restore a backup"
+    )]
+    LogLost(MemberId),
+    #[error("cannot read or store INCARNATIONS in {}: {reason}; check the disk and the permissions", dir.display())]
+    Storage { dir: PathBuf, reason: String },
+    #[error("{0}")]
+    Founding(String),
+    #[error(
+        "member {0} was removed from the cluster, and its id never returns; add it anew (etcdctl member add) and start it with \
+         an empty --data-dir and --initial-cluster-state=existing"
     )]
     Removed(MemberId),
     #[error(
@@ -101,47 +119,55 @@ pub async fn begin(
     }
 }
 
-/// Checks a member that has an identity but an empty log. Either it was interrupted at its very
-/// first start, or its log is lost. The others can tell: if they know its name, it had a log.
-pub async fn check_unused(identity: &Identity, net: &Arc<dyn Net>, patience: Duration) -> Result<(), Error> {
-    let others = identity.first_members.iter().filter(|(id, _)| **id != identity.member.0);
-    let others: Vec<Vec<String>> = others.map(|(_, urls)| urls.clone()).collect();
-    check_unknown(identity.member, &ask(&others, net, patience).await)
-}
-
 /// Returns the descriptions of the clusters at these members' addresses. Members that do not answer
 /// are left out.
 async fn ask(others: &[Vec<String>], net: &Arc<dyn Net>, patience: Duration) -> Vec<ClusterDescription> {
-    let asked = others.iter().map(|urls| async {
-        let mut client = JoiningClient::new(peers::connect_to_stranger(net.clone(), urls, patience));
-        let answer = tokio::time::timeout(patience, client.describe(DescribeRequest {})).await;
-        answer.ok()?.ok().map(|answer| answer.into_inner())
-    });
+    let asked = others.iter().map(|urls| describe(urls, DescribeRequest::default(), net, patience));
     join_all(asked).await.into_iter().flatten().collect()
+}
+
+async fn describe(
+    urls: &[String],
+    request: DescribeRequest,
+    net: &Arc<dyn Net>,
+    patience: Duration,
+) -> Option<ClusterDescription> {
+    let mut client = JoiningClient::new(peers::connect_to_stranger(net.clone(), urls, patience));
+    let answer = tokio::time::timeout(patience, client.describe(request)).await;
+    Some(answer.ok()?.ok()?.into_inner())
 }
 
 /// Checks that no cluster runs at these addresses, or only the one that is being founded.
 fn check_new(identity: &Identity, answers: &[ClusterDescription]) -> Result<(), Error> {
-    for answer in running(answers) {
-        if answer.cluster != identity.cluster.0 {
-            let (found, asked) = (ClusterId(answer.cluster), identity.cluster);
-            return Err(Error::AnotherCluster { found, asked, urls: addresses(&answer.members) });
-        }
-    }
-    check_unknown(identity.member, answers)
+    answers.iter().try_for_each(|answer| check_cluster(identity.cluster, answer))?;
+    answers.iter().try_for_each(|answer| check_unknown(identity, None, answer))
 }
 
-/// Checks that no other member knows this member's name or its removal.
-fn check_unknown(member: MemberId, answers: &[ClusterDescription]) -> Result<(), Error> {
-    for answer in running(answers) {
-        if answer.removed.contains(&member.0) {
-            return Err(Error::Removed(member));
-        }
-        if answer.members.iter().any(|other| other.id == member.0 && !other.name.is_empty()) {
-            return Err(Error::AlreadyBootstrapped(member));
-        }
+fn check_cluster(asked: ClusterId, answer: &ClusterDescription) -> Result<(), Error> {
+    if answer.members.is_empty() || answer.cluster == asked.0 {
+        return Ok(());
     }
-    Ok(())
+    Err(Error::AnotherCluster { found: ClusterId(answer.cluster), asked, urls: addresses(&answer.members) })
+}
+
+/// Checks that a peer knows neither this member's removal, nor its name, nor an incarnation other
+/// than the given one.
+fn check_unknown(
+    identity: &Identity,
+    incarnation: Option<u64>,
+    answer: &ClusterDescription,
+) -> Result<(), Error> {
+    let Identity { cluster, member, .. } = *identity;
+    if answer.cluster != cluster.0 {
+        return Ok(());
+    }
+    if answer.removed.contains(&member.0) {
+        return Err(Error::Removed(member));
+    }
+
+    let has_name = answer.members.iter().any(|other| other.id == member.0 && !other.name.is_empty());
+    let had_other_log = answer.incarnations.get(&member.0).is_some_and(|known| Some(*known) != incarnation);
+    if has_name || had_other_log { Err(Error::AlreadyBootstrapped(member)) } else { Ok(()) }
 }
 
 /// Returns the identity that a running cluster has assigned to this member. Its id is the one that
@@ -180,15 +206,16 @@ fn joined(bootstrap: &Bootstrap, answers: &[ClusterDescription]) -> Result<Ident
     // Both lists have the same length and no duplicates, and each member of the cluster matches one
     // in the flags. So each member in the flags matches one of the cluster.
     let member = own.expect("a match for every member of the cluster is one for this member");
-    check_unknown(member, answers)?;
     let first_members = cluster.members.iter().map(|member| (member.id, member.peer_urls.clone())).collect();
-    Ok(Identity {
+    let identity = Identity {
         cluster: ClusterId(cluster.cluster),
         member,
         token: cluster.token.clone(),
         origin: Origin::Joined,
         first_members,
-    })
+    };
+    answers.iter().try_for_each(|answer| check_unknown(&identity, None, answer))?;
+    Ok(identity)
 }
 
 /// Returns the members that the flags list. Members without a name are told apart by the addresses
@@ -264,7 +291,7 @@ mod tests {
             members,
             removed: vec![99],
             applied: 7,
-            unix_ms: 0,
+            ..ClusterDescription::default()
         }
     }
 

@@ -3,6 +3,8 @@
 //! target, so that a call meant for another member is refused. This module is independent of the
 //! services that use the connections.
 
+pub mod incarnations;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
@@ -28,6 +30,7 @@ use tower_layer::Layer;
 use crate::transport::net::{Net, PeerListener, PeerStream, first_connected};
 use crate::transport::traffic::{Counted, Share, Traffic};
 use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services};
+use incarnations::Incarnations;
 
 const CLUSTER: &str = "tenure-cluster";
 const FROM: &str = "tenure-from";
@@ -54,8 +57,10 @@ pub enum Lane {
     /// Heartbeats and elections.
     Control,
     Snapshot,
-    /// Requests that followers forward to the leader.
+    /// Small requests that must not wait: renewals, read indexes and queries between members.
     Forwarding,
+    /// Forwarded proposals, and calls with large responses.
+    Bulk,
 }
 
 /// The known members and the connections to them. Clones share their state.
@@ -78,6 +83,7 @@ struct PeerTable {
     removed: Mutex<BTreeSet<u64>>,
     /// This member itself was removed.
     left: watch::Sender<bool>,
+    incarnations: Incarnations,
 }
 
 #[derive(Debug, Default)]
@@ -99,12 +105,17 @@ impl Peers {
                 traffic: Mutex::default(),
                 removed: Mutex::default(),
                 left: watch::Sender::new(false),
+                incarnations: Incarnations::new(own),
             }),
         }
     }
 
     pub fn cluster(&self) -> ClusterId {
         self.book.cluster
+    }
+
+    pub fn incarnations(&self) -> &Incarnations {
+        &self.book.incarnations
     }
 
     pub fn own(&self) -> MemberId {
@@ -123,6 +134,11 @@ impl Peers {
         if entry.peer_urls != peer_urls {
             *entry = Entry { peer_urls: peer_urls.to_vec(), channels: BTreeMap::new() };
         }
+    }
+
+    /// Returns a member's peer URLs for a log message.
+    pub fn urls(&self, member: u64) -> String {
+        self.book.entries.lock().get(&member).map(|entry| entry.peer_urls.join(",")).unwrap_or_default()
     }
 
     /// Returns the traffic exchanged with each member, over connections made by either side.
@@ -198,7 +214,7 @@ impl Peers {
     }
 
     /// Returns whether a member refuses connections at all of its addresses. Its process does not
-    /// run then, but its machine does.
+    /// run then, or a firewall rejects them.
     pub async fn refuses_connections(&self, member: u64) -> bool {
         let urls = self.book.entries.lock().get(&member).map(|entry| entry.peer_urls.clone());
         let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::peer(url).ok()).collect();
@@ -218,6 +234,8 @@ impl Peers {
         metadata.insert(CLUSTER, hexadecimal(self.book.cluster.0));
         metadata.insert(FROM, hexadecimal(self.book.own.0));
         metadata.insert(TO, hexadecimal(target));
+        let known = MetadataValue::try_from(self.book.incarnations.header()).expect("it is visible ASCII");
+        metadata.insert(incarnations::HEADER, known);
         request
     }
 
@@ -231,6 +249,12 @@ impl Peers {
             refusal.metadata_mut().insert(REMOVED, hexadecimal(caller.0));
             return Err(refusal);
         }
+
+        let known = metadata.get(incarnations::HEADER).map(MetadataValue::as_bytes);
+        self.book
+            .incarnations
+            .check_call(caller, known)
+            .map_err(|refusal| Status::unavailable(format!("tenure: {refusal}")))?;
         Ok(caller)
     }
 

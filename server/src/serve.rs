@@ -1,6 +1,7 @@
 //! Runs a member: starts all parts from the configuration, serves until a signal arrives, and stops
 //! in order.
 
+mod addresses;
 mod administrator;
 mod dns;
 mod listeners;
@@ -11,6 +12,7 @@ mod startup;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +39,8 @@ use crate::transport::ServingThreads;
 use crate::transport::net::{Net, PeerListener, Tcp};
 use crate::transport::traffic::Traffic;
 
-use listeners::{Front, Servers, addresses, listen, serve_clients, serve_pages};
+use addresses::addresses;
+use listeners::{Front, Servers, listen, serve_clients, serve_pages};
 use secure::Secure;
 use startup::start;
 
@@ -121,20 +124,25 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let data_dir = DataDir::open(&*disk, &config.data_dir)?;
     let secure = Secure::of(&config)?;
     let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.ports_shared, tls: secure.peers });
-    let (identity, new) = identity(&config, &data_dir, &net).await?;
+    // One future for the whole run, so that no signal is lost between two phases.
+    let mut signal = pin!(signal());
+    let identity = tokio::select! {
+        biased;
+        identity = identity(&config, &data_dir, &net) => identity?,
+        signal = &mut signal => return stopped_early(signal),
+    };
     let listeners = listen(&config.listen, &config.listen.client, &secure.clients, "listen-client-urls")?;
     let metrics_listeners =
         listen(&config.listen, &config.listen.metrics, &secure.clients, "listen-metrics-urls")?;
     let dns_doors = dns::open(&config.dns.listen).await?;
-    let doors = peer_listeners(&*net, &config.listen.peer).await?;
-    if new {
-        data_dir.claim(&*disk, &identity)?;
-    }
+    let (early, late) = split_peer_urls(&config.listen.peer, &data_dir);
+    let mut doors = peer_listeners(&*net, early).await?;
     let registry = Arc::new(Registry::default());
     let meters = Arc::new(Meters::new(&registry, config.warning_apply_duration));
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::start());
     let tokens = Tokens::new(&config.auth.tokens, clock.clone()).map_err(Error::Tokens)?;
-    let node = start(&config, clock, disk, &data_dir, &identity, net, meters).await?;
+    let node = start(&config, clock, disk, &data_dir, &identity, net.clone(), meters).await?;
+    doors.extend(peer_listeners(&*net, late).await?);
 
     let (stop, stopping) = watch::channel(false);
     let checks = Checks::new(&config.check_networks, &node, &registry);
@@ -147,22 +155,19 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     // clients yet.
     serve_pages(&config, &pages, metrics_listeners, &stopping, &mut servers);
     let ready = dns::serve(&config, &node, &registry, dns_doors, &stopping, &mut servers);
-    tokio::select! {
+    let ended = tokio::select! {
         biased;
-        ready = startup::ready(&config, &node, &data_dir, &identity) => ready?,
-        () = node.members.removed() => {
-            peer_servers.shutdown().await;
-            node.stop().await;
-            return Err(Error::Removed(identity.member));
-        }
-        signal = signal() => {
-            tracing::info!("received {}: stopping before this member served", signal.map_err(Error::Signals)?);
-            peer_servers.shutdown().await;
-            node.stop().await;
-            return Ok(());
-        }
+        error = must_stop(&node) => Some(Err(error)),
+        ready = startup::ready(&config, &node, &data_dir, &identity, &net) => ready.err().map(Err),
+        signal = &mut signal => Some(stopped_early(signal)),
+    };
+    if let Some(ended) = ended {
+        peer_servers.shutdown().await;
+        node.stop().await;
+        return ended;
     }
 
+    pages.set_serving(true);
     let audit = api::AuditLayer::new(&config)?;
     let grpc = Arc::new(Grpc::new(&registry, config.warning_unary_request_duration));
     let front = Front { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
@@ -173,9 +178,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     supervisor.ready();
 
     let ended = tokio::select! {
-        told = stop_requested(&node) => told,
-        failure = failure(&node) => Err(Error::Failed(failure)),
-        () = node.members.removed() => Err(Error::Removed(identity.member)),
+        told = stop_requested(&node, signal) => told,
+        error = must_stop(&node) => Err(error),
     };
     supervisor.stopping();
     stop.send_replace(true);
@@ -212,6 +216,7 @@ async fn end(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
     if tokio::time::timeout(DRAIN, async { while servers.join_next().await.is_some() {} }).await.is_err() {
         tracing::warn!("some requests did not end in {} s; they are cut off", DRAIN.as_secs());
     }
+    crate::offload::stop().await;
     servers.shutdown().await;
     // Another member that was stopped meanwhile may have transferred its leadership to this one.
     if !led && node.consensus.failure().is_none() {
@@ -219,6 +224,13 @@ async fn end(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
     }
     peer_servers.shutdown().await;
     node.stop().await;
+}
+
+/// Returns the peer URLs to bind before and after the store is loaded. A new member must not store its
+/// identity if its port is taken. Any other binds late, because followers detect a restarted leader by
+/// its refused connections.
+fn split_peer_urls<'a>(urls: &'a [ListenUrl], data_dir: &DataDir) -> (&'a [ListenUrl], &'a [ListenUrl]) {
+    if data_dir.was_claimed() { (&[], urls) } else { (urls, &[]) }
 }
 
 /// Opens the listeners for the other members.
@@ -237,18 +249,13 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
-/// Returns this member's identity, and whether it is new and must still be written to the data
-/// directory.
-async fn identity(
-    config: &Config,
-    data_dir: &DataDir,
-    net: &Arc<dyn Net>,
-) -> Result<(Identity, bool), Error> {
+/// Returns this member's stored identity, or a new one that is not stored yet.
+async fn identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Result<Identity, Error> {
     if let Some(identity) = data_dir.identity(config.initial_cluster_token())? {
-        return Ok((identity, false));
+        return Ok(identity);
     }
     let patience = config.raft.election_timeout;
-    Ok((joining::begin(&config.bootstrap()?, config.initial_cluster_state(), net, patience).await?, true))
+    Ok(joining::begin(&config.bootstrap()?, config.initial_cluster_state(), net, patience).await?)
 }
 
 /// Logs that the member serves clients, its addresses, and a command to try.
@@ -280,11 +287,29 @@ fn open_url(config: &Config) -> Option<&ListenUrl> {
 }
 
 /// Waits for a signal to stop, then transfers the leadership if this member has it.
-async fn stop_requested(node: &Node) -> Result<(), Error> {
-    let name = signal().await.map_err(Error::Signals)?;
+async fn stop_requested(
+    node: &Node,
+    signal: impl Future<Output = std::io::Result<&'static str>>,
+) -> Result<(), Error> {
+    let name = signal.await.map_err(Error::Signals)?;
     tracing::info!("received {name}: stopping");
     node.members.hand_over_leadership().await;
     Ok(())
+}
+
+fn stopped_early(signal: std::io::Result<&str>) -> Result<(), Error> {
+    tracing::info!("received {}: stopping before this member served", signal.map_err(Error::Signals)?);
+    Ok(())
+}
+
+/// Waits until this member can no longer take part in its cluster, and returns the reason.
+async fn must_stop(node: &Node) -> Error {
+    tokio::select! {
+        biased;
+        () = node.members.expelled() => joining::Error::AlreadyBootstrapped(node.peers.own()).into(),
+        () = node.members.removed() => Error::Removed(node.peers.own()),
+        failure = failure(node) => Error::Failed(failure),
+    }
 }
 
 async fn signal() -> std::io::Result<&'static str> {

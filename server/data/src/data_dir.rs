@@ -41,8 +41,8 @@ impl Marker {
     }
 }
 
-/// Identity of the member that owns the directory. It is written before anything else and never
-/// changes.
+/// Identity of the member that owns the directory. It is written before the member takes part in
+/// Raft, and never changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
@@ -199,9 +199,15 @@ impl DataDir {
         Ok(Some(identity.clone()))
     }
 
+    /// Returns whether the directory had an identity when it was opened.
+    pub fn was_claimed(&self) -> bool {
+        self.identity.is_some()
+    }
+
     /// Durably writes the identity to a new directory.
     pub fn claim(&self, disk: &dyn Disk, identity: &Identity) -> Result<(), Error> {
-        self.write(disk, identity).map_err(|source| self.failed("write the identity in", source))
+        let written = replace_file(disk, &self.path, IDENTITY, &text(identity));
+        written.map_err(|source| self.failed("write the identity in", source))
     }
 
     pub fn has(&self, marker: Marker) -> bool {
@@ -231,15 +237,16 @@ impl DataDir {
     pub fn log_dir(&self) -> PathBuf {
         self.path.join("wal")
     }
+}
 
-    fn write(&self, disk: &dyn Disk, identity: &Identity) -> io::Result<()> {
-        let new = self.path.join("IDENTITY.new");
-        let file = disk.create(&new)?;
-        file.write_all_at(text(identity).as_bytes(), 0)?;
-        file.sync_data()?;
-        disk.rename(&new, &self.path.join(IDENTITY))?;
-        disk.sync_dir(&self.path)
-    }
+/// Replaces a file in `dir` durably and atomically.
+pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let file = disk.create(&new)?;
+    file.write_all_at(text.as_bytes(), 0)?;
+    file.sync_data()?;
+    disk.rename(&new, &dir.join(name))?;
+    disk.sync_dir(dir)
 }
 
 fn text(identity: &Identity) -> String {

@@ -17,6 +17,7 @@ pub mod checksum;
 pub mod data_dir;
 pub mod entry;
 pub mod ids;
+pub mod incarnations;
 pub mod load;
 pub mod recovery;
 pub mod restore;

@@ -1,30 +1,26 @@
 //! The `tenure.v1.Revisions` service.
 
-use std::sync::Arc;
-
 use tenure_grpc::tenure_v1::revisions_server::Revisions;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Command, RevisionRaise};
 use tenure_proto::tenure::v1::{RaiseRevisionRequest, RaiseRevisionResponse};
 use tenure_state::Revision;
-use tenure_state::level::REVISION_RAISE;
 use tenure_state::raise::{self, REQUESTED_MAX};
 use tonic::{Request, Response, Status};
 
 use super::header::Headers;
 use super::{caller, identity, status};
-use crate::node::{Members, Node, View, Writer};
+use crate::node::{Members, Node, Writer};
 
 pub struct RevisionsService {
     headers: Headers,
-    view: Arc<View>,
     writer: Writer,
     members: Members,
 }
 
 impl RevisionsService {
     pub fn new(headers: Headers, node: &Node) -> Self {
-        Self { headers, view: node.view.clone(), writer: node.writer.clone(), members: node.members.clone() }
+        Self { headers, writer: node.writer.clone(), members: node.members.clone() }
     }
 }
 
@@ -40,11 +36,6 @@ impl Revisions for RevisionsService {
         if !(1..=REQUESTED_MAX.0).contains(&above) {
             let text = format!("tenure: `above` must be between 1 and {REQUESTED_MAX}, got {above}");
             return Err(Status::invalid_argument(text));
-        }
-        if self.view.machine().level() < REVISION_RAISE {
-            return Err(Status::failed_precondition(
-                "tenure: not all members are known to support raising the revision; start and upgrade all of them",
-            ));
         }
 
         let target = raise::target(Revision(above), self.members.median_unix_ms().await);

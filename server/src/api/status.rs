@@ -121,8 +121,8 @@ pub fn refused(refusal: &Refusal) -> Status {
             "tenure: a member runs a version without users and roles; upgrade all members first",
         ),
         Refusal::UnknownCommand => (
-            Code::Unimplemented,
-            "tenure: this member does not know the command; upgrade it to the version of the others",
+            Code::FailedPrecondition,
+            "tenure: not all members are known to support this request; start and upgrade all of them",
         ),
     };
     Status::new(code, text)

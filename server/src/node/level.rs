@@ -1,76 +1,128 @@
-//! Raises the cluster's feature level once every member knows the next one. The state crate's
-//! `level` module describes what each level changes and how to depend on it.
+//! Raises the cluster's feature level once every started member knows the next one, and keeps
+//! commands above that level out of the log. The state crate's `level` module describes the levels.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tenure_data::ids::MemberId;
 use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
 use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{KnownLevelRequest, KnownLevelResponse, LevelRaise};
-use tenure_state::level::LATEST;
-use tokio::sync::watch;
+use tenure_state::level::{AUTH, LATEST};
+use tenure_state::{Member, Refusal};
 use tonic::{Code, Request, Response, Status};
 
 use super::leases::command;
-use super::writer::Writer;
+use super::{Error, ReadIndex, Writer};
 use crate::peers::{Lane, Peers};
-use crate::raft::{Leadership, View};
+use crate::raft::{Consensus, View};
 
-/// Pause between two rounds of requests. It doubles from the first value up to the last, or to the
-/// second while a member does not answer, because it may just be starting.
+/// The pause between two rounds of requests doubles from the first value to the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const STARTING_PAUSE: Duration = Duration::from_secs(1);
-const LAST_PAUSE: Duration = Duration::from_secs(10);
+const LAST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Task that raises the level while this member leads.
+/// The writer's check of commands against the cluster's level.
+pub struct Gate {
+    pub view: Arc<View>,
+    pub read_index: ReadIndex,
+}
+
+impl Gate {
+    /// Fails if the cluster is below the `required` level. The level never falls, so a success
+    /// still holds when the command is applied.
+    pub async fn check(&self, required: u32) -> Result<(), Error> {
+        let is_reached = || required == 0 || self.view.machine().level() >= required;
+        if is_reached() {
+            return Ok(());
+        }
+
+        // This member may only lag. Boxed, to keep the future of every write small.
+        Box::pin(self.read_index.confirm()).await?;
+        match required {
+            _ if is_reached() => Ok(()),
+            AUTH => Err(Refusal::AuthNotKnownByAll.into()),
+            _ => Err(Refusal::UnknownCommand.into()),
+        }
+    }
+}
+
+/// Task that raises the level while this member leads, and logs the members of earlier versions.
 pub struct Raiser {
     pub view: Arc<View>,
     pub writer: Writer,
     pub peers: Peers,
-    pub leadership: watch::Receiver<Leadership>,
+    pub consensus: Consensus,
+    pub read_index: ReadIndex,
 }
 
+/// A member and the highest level that it knows, if it responded.
+type Reported = (Member, Option<u32>);
+
 impl Raiser {
-    /// Runs on every member and works on the leader, until the level is the highest that this version knows.
-    pub async fn run(mut self) {
-        while self.leadership.wait_for(|now| now.here).await.is_ok() {
-            let (mut pause, mut waits_for) = (FIRST_PAUSE, None);
-            while self.leadership.borrow().here {
-                if self.view.machine().level() >= LATEST {
-                    return;
-                }
-                match self.known_by_all().await {
-                    Ok((level, members)) => self.raise(level, members).await,
-                    Err(member) if member != waits_for => {
-                        if let Some(member) = member {
-                            tracing::info!(
-                                member = %MemberId(member),
-                                "a member runs an earlier version; new behaviour waits until all members are upgraded"
-                            );
-                        }
-                        waits_for = member;
+    /// Runs on every member and works on the leader.
+    pub async fn run(self) {
+        let mut leadership = self.consensus.leadership();
+        while leadership.wait_for(|now| now.here).await.is_ok() {
+            let mut pause = FIRST_PAUSE;
+            let mut logged = BTreeSet::new();
+            while leadership.borrow().here {
+                let reported = self.round().await;
+                for (member, level) in &reported {
+                    // A member that is silent in the first rounds is probably starting.
+                    let is_due = level.is_some() || pause >= LAST_PAUSE;
+                    if is_due && logged.insert((member.id, *level)) {
+                        self.log(member, *level);
                     }
-                    Err(_) => {}
                 }
+
                 tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(if waits_for.is_some() { LAST_PAUSE } else { STARTING_PAUSE });
+                pause = (2 * pause).min(LAST_PAUSE);
             }
         }
     }
 
-    /// Returns the highest level that every member knows, and the members. Fails if a member does
-    /// not answer. The error names the member if its version is too old to answer.
-    async fn known_by_all(&self) -> Result<(u32, Vec<u64>), Option<u64>> {
-        let members: Vec<u64> = self.view.machine().members().iter().map(|member| member.id).collect();
-        let mut level = LATEST;
-        for member in &members {
-            if *member != self.peers.own().0 {
-                level = level.min(known_by(&self.peers, *member).await?);
-            }
+    /// Asks the members for their levels and raises the cluster's if possible. At the latest level,
+    /// it only asks those that have yet to join.
+    async fn round(&self) -> Vec<Reported> {
+        let is_latest = self.view.machine().level() >= LATEST;
+        // A new leader may not have applied the entries that tell which members have started.
+        if !is_latest && self.read_index.confirm_here().await.is_err() {
+            return Vec::new();
         }
-        Ok((level, members))
+
+        let voters = self.consensus.voters();
+        let mut members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
+        members.retain(|member| !is_latest || member.name.is_empty() || !voters.contains(&member.id));
+        let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
+        let levels = join_all(ids.iter().map(|id| known_by(&self.peers, *id))).await;
+
+        let reported: Vec<Reported> = members.into_iter().zip(levels).collect();
+        if let Some(level) = common_level(&reported, &voters) {
+            self.raise(level, ids).await;
+        }
+        reported
+    }
+
+    fn log(&self, member: &Member, known: Option<u32>) {
+        let current = self.view.machine().level();
+        let has_started = !member.name.is_empty();
+        let member = MemberId(member.id);
+        match known {
+            Some(known) if known < current => tracing::warn!(
+                %member, known, required = current,
+                "a member's version is below the cluster's feature level; it cannot join until it is upgraded"
+            ),
+            Some(known) if known < LATEST => tracing::info!(
+                %member, "a member runs an earlier version; new behaviour waits until all members are upgraded"
+            ),
+            None if has_started && current < LATEST => tracing::info!(
+                %member, "a member does not respond; new behaviour waits until it is back or removed"
+            ),
+            Some(_) | None => {}
+        }
     }
 
     async fn raise(&self, level: u32, members: Vec<u64>) {
@@ -89,15 +141,31 @@ impl Raiser {
     }
 }
 
-/// Returns the highest level that another member knows. The error names the member if its version
-/// is too old to answer.
-pub async fn known_by(peers: &Peers, member: u64) -> Result<u32, Option<u64>> {
-    let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding).ok_or(None)?);
+/// Returns the highest level that the cluster may use, or `None` if responses are missing.
+///
+/// A member that has never started need not respond, as long as a quorum does. If it later starts
+/// with an earlier version, it stops at the entry that raised the level.
+fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
+    if reported.iter().any(|(member, level)| level.is_none() && !member.name.is_empty()) {
+        return None;
+    }
+
+    let responding = reported.iter().filter(|(member, level)| level.is_some() && voters.contains(&member.id));
+    let has_quorum = 2 * responding.count() > voters.len();
+    reported.iter().filter_map(|(_, level)| *level).min().filter(|_| has_quorum)
+}
+
+/// Returns the highest level that both a member and this one know, or `None` if it does not respond.
+pub async fn known_by(peers: &Peers, member: u64) -> Option<u32> {
+    if member == peers.own().0 {
+        return Some(LATEST);
+    }
+
+    let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding)?);
     let asked = client.known_level(peers.address(member, KnownLevelRequest {}));
-    match tokio::time::timeout(peers.answer_timeout(), asked).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner().level),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Some(member)),
-        Ok(Err(_)) | Err(_) => Err(None),
+    match tokio::time::timeout(peers.answer_timeout(), asked).await.ok()? {
+        Ok(answer) => Some(answer.into_inner().level.min(LATEST)),
+        Err(status) => (status.code() == Code::Unimplemented).then_some(0),
     }
 }
 
@@ -120,5 +188,25 @@ impl FeatureLevel for Service {
     ) -> Result<Response<KnownLevelResponse>, Status> {
         self.peers.caller(request.metadata())?;
         Ok(Response::new(KnownLevelResponse { level: LATEST }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn level_needs_all_started_members_and_a_quorum() {
+        let level = |second: (&str, Option<u32>), third| {
+            let member = |(id, (name, level)): (u64, (&str, _))| {
+                (Member { id, name: name.to_owned(), ..Member::default() }, level)
+            };
+            common_level(&[(1, ("a", Some(5))), (2, second), (3, third)].map(member), &[1, 2, 3])
+        };
+
+        assert_eq!(level(("b", Some(5)), ("", None)), Some(5));
+        assert_eq!(level(("b", Some(5)), ("", Some(4))), Some(4));
+        assert_eq!(level(("b", Some(5)), ("c", None)), None);
+        assert_eq!(level(("", None), ("", None)), None);
     }
 }

@@ -3,6 +3,7 @@
 //! applied the result. Also transfers leadership.
 
 mod clocks;
+mod incarnations;
 mod rules;
 mod service;
 
@@ -19,6 +20,7 @@ use tenure_state::Member;
 use tokio::sync::watch;
 
 use super::error::Error;
+use super::level;
 use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
 use crate::raft::{ChangeError, Consensus, Follower, Leadership, Unavailable, View};
@@ -193,6 +195,9 @@ impl Members {
             let Some(situation) = self.situation(self.terms.patience / 2) else { continue };
             let Some(id) = situation.ready_to_vote(PROMOTION_LAG) else { continue };
             let roster = self.consensus.roster();
+            if !self.supports_level(id).await {
+                continue;
+            }
             match self.consensus.change(&roster, crate::raft::Change::Promote { id }).await {
                 Ok(_) => {
                     tracing::info!(member = %MemberId(id), "a new member has caught up, and votes from now on")
@@ -202,6 +207,13 @@ impl Members {
                 }
             }
         }
+    }
+
+    /// Returns whether a member confirms the cluster's feature level. An earlier version stores
+    /// entries before it fails to apply them, so it can seem ready for a vote that it will never use.
+    async fn supports_level(&self, member: u64) -> bool {
+        let known = level::known_by(&self.following.peers, member).await;
+        known.is_some_and(|known| known >= self.following.view.machine().level())
     }
 
     /// Runs the task that regularly asks the other members whether this one has been removed, while
@@ -315,6 +327,11 @@ impl Members {
                 Err(Refused::Unhealthy) if patient => (false, None),
                 Err(refused) => return Err(refused.into()),
             };
+            if let Some(crate::raft::Change::Promote { id }) = step
+                && !self.supports_level(id).await
+            {
+                return Err(Refused::LearnerNotReady.into());
+            }
             match step.map(|step| consensus.change(&roster, step)) {
                 Some(making) => match making.await {
                     Ok(index) if last => return Ok((index, self.list_at(index).await)),
@@ -432,5 +449,6 @@ impl MembershipFollower {
         }
         self.peers.retain(|id| members.get(id).is_some());
         self.peers.set_removed(members.removed());
+        self.peers.incarnations().prune(|id| members.is_removed(id));
     }
 }

@@ -13,13 +13,14 @@
 //! | compactor       | past revisions           | the clock                      | compaction proposals      | the retention   | drops the oldest   |
 //! | internal history | past revisions          | the clock                      | the same for the server's own keys | one hour | drops the oldest |
 //! | quota           |                          | the clock                      | clearing of NOSPACE       |                 |                    |
-//! | watch progress  |                          | the clock                      | progress of idle watchers |                 |                    |
+//! | watches         | unmatched changes        | apply, the clock               | woken streams, progress   | 256 changes     | apply waits        |
 //! | audit           | last revision that agreed | the clock, members' checksums | the CORRUPT alarm         | one at a time   | the next interval  |
 //! | level raiser    |                          | leadership, members' answers   | a higher feature level    | once            | tries again        |
 //! | publisher       |                          | leadership                     | this member's addresses   | once            | tries again        |
 //! | reconciler      | names to reconcile       | changes of recipes' keys       | recipes' transitions      | a name once     | waits its turn     |
 //! | promotion       |                          | leadership, the clock          | votes for new members     | one at a time   | waits its turn     |
 //! | standing        |                          | the clock                      | notice of this member's removal | one call a member |              |
+//! | incarnations    |                          | new incarnations               | the same, to all members  | one call a member | tries again |
 //! | clocks          |                          | the clock, members' clocks     | a log line for each wrong clock | one call a member |              |
 
 mod audit;
@@ -39,6 +40,7 @@ mod reader;
 pub mod reconciler;
 mod recovery;
 pub mod registry;
+mod startup;
 mod sweeper;
 mod tracking;
 mod watches;
@@ -54,7 +56,6 @@ use tenure_disk::wal::Wal;
 use tenure_proto::internal::MemberPublish;
 use tenure_proto::internal::command::Operation;
 use tenure_recipes::{Root, election, lock};
-use tenure_state::level::LATEST;
 use tenure_state::{Effect, Machine, Position};
 use tokio::task::JoinSet;
 
@@ -77,6 +78,7 @@ use crate::clock::Clock;
 use crate::ids::LeaseIds;
 use crate::metrics::Meters;
 use crate::peers::Peers;
+use crate::peers::incarnations::Stage;
 use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply, SkipReason};
 use crate::transport::{Named, Services};
 use audit::Audit;
@@ -128,10 +130,6 @@ const UNDER_WAY_BYTES_MAX: usize = 256 << 20;
 /// Maximum bytes in a message of forwarded proposals, not counting its last proposal. That one may
 /// be as large as a request.
 const FORWARDED_BYTES_MAX: usize = 1 << 20;
-/// Interval between two checks whether this member can serve.
-const READY_LOOK: Duration = Duration::from_millis(5);
-/// Maximum time that a member waits for the cluster's feature level before it serves.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(1);
 /// Delay between two attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 
@@ -249,13 +247,16 @@ impl Node {
         let consensus = Consensus::start(options(&settings), wal, view.clone(), outlets, peers.clone())
             .await
             .map_err(StartError::new)?;
-        consensus.found(settings.founders.clone()).await.map_err(StartError::new)?;
+        if peers.incarnations().stage() == Stage::Admitted {
+            consensus.found(settings.founders.clone()).await.map_err(StartError::new)?;
+        }
         consensus.recover().await.map_err(StartError::new)?;
 
-        let writer = Writer::new(consensus.clone(), pending.clone(), limits);
         let elsewhere = ReadIndexes::new(peers.clone());
         let read_index =
             ReadIndex::new(consensus.clone(), elsewhere, clock.clone(), timeout, settings.election);
+        let gate = level::Gate { view: view.clone(), read_index: read_index.clone() };
+        let writer = Writer::new(consensus.clone(), pending.clone(), limits, gate);
         let leases = Leases::new(leases::Parts {
             view: view.clone(),
             writer: writer.clone(),
@@ -308,12 +309,13 @@ impl Node {
         tasks.spawn(members.clone().promote_wanted());
         tasks.spawn(members.clone().watch_for_removal());
         tasks.spawn(members.clone().compare_clocks());
+        tasks.spawn(members.clone().spread_incarnations());
         let compactor =
             Compactor { view: view.clone(), writer: writer.clone(), consensus: consensus.clone() };
         tasks.spawn(compactor.clone().bound_internal(internal_bytes_max(quota.bytes_max())));
         tasks.spawn(compactor.run(settings.retention));
         tasks.spawn(quota.clone().watch_over());
-        tasks.spawn(watches.clone().tell_progress(settings.watch_progress_interval));
+        tasks.spawn(watches.clone().run(settings.watch_progress_interval));
         let audit = Audit {
             view: view.clone(),
             writer: writer.clone(),
@@ -325,7 +327,8 @@ impl Node {
             view: view.clone(),
             writer: writer.clone(),
             peers: peers.clone(),
-            leadership: consensus.leadership(),
+            consensus: consensus.clone(),
+            read_index: self.read_index.clone(),
         };
         tasks.spawn(raiser.run());
         tasks.spawn(publish(writer.clone(), settings));
@@ -369,44 +372,6 @@ impl Node {
 
     pub fn permits(&self) -> Permits {
         Permits::new(self.view.clone(), self.read_index.clone())
-    }
-
-    /// Waits until this member can serve.
-    ///
-    /// - There is a leader.
-    /// - All entries acknowledged earlier are applied here, so that clients never see an older
-    ///   state than before.
-    /// - If this member leads, it counts the leases' time.
-    /// - The log contains this member's name and addresses.
-    /// - The cluster has its feature level, so that a new cluster keeps all promises from its first
-    ///   request on. This is not awaited for long, because an earlier version may run elsewhere.
-    pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
-        let leadership = self.consensus.leadership();
-        let mut looked_ms = 0;
-        while let Err(unavailable) = self.read_index.confirm().await {
-            if let Some(failure) = self.consensus.failure() {
-                return Err(StartError::new(failure));
-            }
-            tracing::warn!(?unavailable, "still waiting for a leader before serving");
-        }
-        loop {
-            let now = *leadership.borrow();
-            let published =
-                self.view.machine().members().get(member.0).is_some_and(|own| !own.name.is_empty());
-            let counts = !now.here || self.leases.counted().await.is_ok();
-            let is_settled = self.view.machine().level() >= LATEST || looked_ms >= LEVEL_PATIENCE.as_millis();
-            if now.leader.is_some() && published && counts && is_settled {
-                return Ok(());
-            }
-            if let Some(failure) = self.consensus.failure() {
-                return Err(StartError::new(failure));
-            }
-            tokio::time::sleep(READY_LOOK).await;
-            looked_ms += READY_LOOK.as_millis();
-            if looked_ms % 5_000 == 0 {
-                tracing::warn!(leader = now.leader, published, counts, "still waiting to serve");
-            }
-        }
     }
 
     /// Stops all tasks, the consensus last. Acknowledged writes are on disk already.

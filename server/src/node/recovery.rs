@@ -83,9 +83,9 @@ impl Node {
         let mut supporting = 1;
         for member in members.iter().filter(|member| **member != self.peers.own().0) {
             match level::known_by(&self.peers, *member).await {
-                Ok(level) if level >= REVISION_RAISE => supporting += 1,
-                Ok(_) | Err(Some(_)) => return Ok(false),
-                Err(None) => {}
+                Some(level) if level >= REVISION_RAISE => supporting += 1,
+                Some(_) => return Ok(false),
+                None => {}
             }
         }
         if 2 * supporting <= members.len() {

@@ -1,6 +1,8 @@
 //! Entry point for changes. It limits the proposals in flight, and has each one committed and
 //! applied: directly if this member leads, otherwise through the leader. If a write fails after it
 //! was proposed, its outcome is unknown. It must never be reported as "not applied".
+//!
+//! Every command passes the [`Gate`] here, so none above the cluster's feature level is proposed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -8,12 +10,13 @@ use std::time::Duration;
 
 use tenure_data::entry::{Proposal, ProposalTrailer};
 use tenure_proto::internal::Command;
-use tenure_state::{Response, Revision};
+use tenure_state::{Response, Revision, level};
 
 use tokio::sync::watch;
 
 use super::error::Error;
 use super::forwarding::PendingProposals;
+use super::level::Gate;
 use crate::raft::{Consensus, Held, Leadership, Reply, Unavailable};
 
 /// Maximum delay of an unhurried command while no other arrives. It covers the time in which a
@@ -48,6 +51,7 @@ pub struct Writer {
     leadership: watch::Receiver<Leadership>,
     pending: Arc<PendingProposals>,
     limits: Limits,
+    gate: Arc<Gate>,
     under_way: Arc<InFlight>,
 }
 
@@ -59,18 +63,25 @@ struct InFlight {
 }
 
 impl Writer {
-    pub fn new(consensus: Consensus, pending: Arc<PendingProposals>, limits: Limits) -> Writer {
+    pub(super) fn new(
+        consensus: Consensus,
+        pending: Arc<PendingProposals>,
+        limits: Limits,
+        gate: Gate,
+    ) -> Writer {
         let leadership = consensus.leadership();
-        Writer { consensus, leadership, pending, limits, under_way: Arc::default() }
+        Writer { consensus, leadership, pending, limits, gate: Arc::new(gate), under_way: Arc::default() }
     }
 
     /// Proposes the command and returns its result once it was applied.
     ///
     /// Not an async function, because its future would keep room for the command.
     pub fn write(&self, command: Command) -> impl Future<Output = Result<Written, Error>> + Send {
+        let required = level::required(&command);
         let prepared = self.prepare(command);
         async move {
             let (proposal, admitted) = prepared?;
+            self.gate.check(required).await?;
             self.propose(proposal, admitted).await
         }
     }
@@ -83,6 +94,7 @@ impl Writer {
             self.linger().await;
             return self.write(command).await;
         }
+        self.gate.check(level::required(&command)).await?;
         let (proposal, admitted) = self.prepare(command)?;
         let outcome = self.pending.add_deferrable(proposal, Box::new(admitted));
         self.written(outcome.await.unwrap_or(Err(Unavailable::Stopped)))
@@ -105,6 +117,7 @@ impl Writer {
     /// Writes a command of the cluster itself. The limits do not apply: such commands are few,
     /// their callers bound their number, and they matter most when clients overload the cluster.
     pub async fn write_own(&self, command: Command) -> Result<Written, Error> {
+        self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
         let counted = Admitted::count(&self.under_way, proposal.len());
         self.propose(proposal, counted).await
@@ -113,6 +126,7 @@ impl Writer {
     /// Writes a command that is valid only in this member's current term as the leader. It is never
     /// forwarded.
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
+        self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
         let counted = Admitted::count(&self.under_way, proposal.len());
         self.written(self.propose_here(Proposal(proposal.into()), counted).await)

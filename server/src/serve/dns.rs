@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::addresses::socket_addresses;
 use super::listeners::Servers;
 use super::{Error, stopped};
 use crate::config::Config;
@@ -14,9 +15,9 @@ use crate::node::Node;
 
 pub async fn open(addresses: &[SocketAddr]) -> Result<Vec<Door>, Error> {
     let mut doors = Vec::new();
-    for address in addresses {
-        let door = Door::open(*address).await;
-        doors.push(door.map_err(|source| Error::Listen { address: *address, flag: "listen-dns", source })?);
+    for address in socket_addresses(addresses) {
+        let door = Door::open(address).await;
+        doors.push(door.map_err(|source| Error::Listen { address, flag: "listen-dns", source })?);
     }
     Ok(doors)
 }

@@ -19,6 +19,7 @@ use crate::joining;
 use crate::metrics::{Disk, Meters};
 use crate::node::{Node, Pace, Retention, Rules, Settings};
 use crate::peers::Peers;
+use crate::peers::incarnations::Stage;
 use crate::transport::net::Net;
 
 /// Opens the log and the store and starts the node on them.
@@ -57,15 +58,33 @@ pub async fn start(
         ..StoreOptions::default()
     };
     let store = open_store(&data_dir.state_dir(), &wal, store_options)?;
-    new_cluster::force(config, &Files, data_dir, identity, &wal, &store)?;
-    let recovery = recovery::begin(&Files, data_dir, &wal)?;
-    let patience = config.raft.election_timeout;
-    if wal.state().last.is_none() && wal.vote().is_none() && store.applied().is_none() {
-        joining::check_unused(identity, &net, patience).await?;
+
+    let peers = Peers::new(identity.cluster, identity.member, net, config.raft.election_timeout);
+    let random = Dice::from_system().number();
+    let claimed = data_dir.was_claimed();
+    let opened =
+        joining::open_incarnations(&peers, Arc::new(Files), &config.data_dir, &wal, &store, claimed, random);
+    tokio::spawn(opened.await?);
+    if identity.first_members.len() == 1 {
+        // A sole founder has no other member to ask.
+        peers.incarnations().set_stage(Stage::Admitted);
+    }
+    if peers.incarnations().stage() == Stage::Admitted {
+        claim(data_dir, identity)?;
     }
 
-    let peers = Peers::new(identity.cluster, identity.member, net, patience);
+    new_cluster::force(config, &Files, data_dir, identity, &wal, &store)?;
+    let recovery = recovery::begin(&Files, data_dir, &wal)?;
     Ok(Node::start(settings(config, identity, caches, recovery, meters), clock, peers, wal, store).await?)
+}
+
+/// Stores a new identity. This happens as late as possible, so that a member that is refused can be
+/// started again with other flags.
+fn claim(data_dir: &DataDir, identity: &Identity) -> Result<(), Error> {
+    if !data_dir.was_claimed() {
+        data_dir.claim(&Files, identity)?;
+    }
+    Ok(())
 }
 
 /// Waits until this member may serve clients.
@@ -74,7 +93,10 @@ pub async fn ready(
     node: &Node,
     data_dir: &DataDir,
     identity: &Identity,
+    net: &Arc<dyn Net>,
 ) -> Result<(), Error> {
+    node.enter(identity, net, || claim(data_dir, identity)).await?;
+
     let recovered = async {
         node.complete_recovery().await;
         Ok(recovery::finish(&Files, data_dir)?)

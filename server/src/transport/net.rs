@@ -4,17 +4,17 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tenure_data::urls::{Scheme, Url};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket, lookup_host};
 
 use super::tls::{Acceptor, Connector, Schemes};
 
@@ -133,8 +133,53 @@ pub async fn first_connected<T>(
 
 /// Listens on an address of this machine. With `ports_shared`, other processes that also set this
 /// may listen on the same one.
+///
+/// Both `0.0.0.0` and `[::]` accept IPv4 and IPv6, as in etcd, or IPv4 alone on a host without IPv6.
 pub fn listener(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    bind_dual_stack(address, |address| bind_tcp(address, ports_shared))
+}
+
+/// Opens a UDP socket. Wildcard addresses mean the same as for [`listener`].
+pub fn udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
+    bind_dual_stack(address, |address| {
+        let socket = socket(address, Type::DGRAM)?;
+        socket.bind(&address.into())?;
+        UdpSocket::from_std(socket.into())
+    })
+}
+
+/// Converts the IPv4-mapped address that a dual-stack socket reports for an IPv4 peer.
+pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
+fn bind_dual_stack<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+    if !address.ip().is_unspecified() {
+        return bind(address);
+    }
+
+    let error = match bind((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+        Err(error) if address.is_ipv4() || error.kind() != io::ErrorKind::AddrInUse => error,
+        outcome => return outcome,
+    };
+    let socket = bind((Ipv4Addr::UNSPECIFIED, address.port()).into())?;
+    tracing::info!(%address, %error, "cannot listen on IPv6; this wildcard address accepts IPv4 only");
+    Ok(socket)
+}
+
+fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    socket.set_nonblocking(true)?;
+    if address.is_ipv6() {
+        // The default depends on the sysctl `net.ipv6.bindv6only`.
+        socket.set_only_v6(false)?;
+    }
+    Ok(socket)
+}
+
+fn bind_tcp(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> {
+    let socket = TcpSocket::from_std_stream(socket(address, Type::STREAM)?.into());
     // Allows a restart while the kernel still remembers connections of the previous process.
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(ports_shared)?;
@@ -167,7 +212,9 @@ impl PeerListener for TcpDoor {
             let (connection, address) = self.listener.accept().await?;
             connection.set_nodelay(true)?;
             Ok(match &self.acceptor {
-                Some(acceptor) => Box::new(acceptor.accept(connection, Some(address), self.schemes)),
+                Some(acceptor) => {
+                    Box::new(acceptor.accept(connection, Some(canonical(address)), self.schemes))
+                }
                 None => Box::new(connection) as Box<dyn PeerStream>,
             })
         })
@@ -185,6 +232,19 @@ mod tests {
 
     fn refused() -> io::Error {
         io::ErrorKind::ConnectionRefused.into()
+    }
+
+    #[test]
+    fn wildcards_fall_back_to_ipv4_without_ipv6() {
+        let bind = |address: SocketAddr| match address {
+            SocketAddr::V4(_) => Ok(address.to_string()),
+            SocketAddr::V6(_) => Err(io::ErrorKind::Unsupported.into()),
+        };
+        let bound = |address: &str| bind_dual_stack(address.parse().expect("an address"), bind).ok();
+
+        assert_eq!(bound("0.0.0.0:1").as_deref(), Some("0.0.0.0:1"));
+        assert_eq!(bound("[::]:1").as_deref(), Some("0.0.0.0:1"));
+        assert_eq!(bound("[::1]:1"), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,13 +7,24 @@
 //! - Add a constant below, with the level of the coming release as its value. Raise [`LATEST`] if
 //!   that level was released before.
 //! - In apply, take the new path only if `machine.level() >= THE_CONSTANT`, otherwise the old one.
-//! - Propose or write commands, fields and stored state that earlier versions do not know only
-//!   under the same condition. A proposer checks `view.machine().level()`.
+//! - Write stored state that earlier versions do not know only under the same condition.
+//! - Give new commands and fields their level in [`required`]. The server proposes no command above
+//!   the cluster's level.
 //!
-//! The leader raises the level with a log entry once all members have answered that they know it. A
-//! new cluster reaches it within moments, an upgraded one when its last member is replaced.
+//! The leader raises the level with a log entry once all started members have answered that they
+//! know it. A new cluster reaches it within moments, an upgraded one when its last member is replaced.
 
 use bytes::Bytes;
+use tenure_proto::etcdserverpb::request_op::Request;
+use tenure_proto::etcdserverpb::{
+    AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest,
+};
+use tenure_proto::internal::auth_change::Change;
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{
+    AuthChange, Command, CompactInternal, LeaseCheckpoint, LeaseExpire, LeaseGrant, LeaseRevoke, LevelRaise,
+    MemberPublish, RevisionRaise,
+};
 
 use crate::change::Write;
 use crate::records::Fatal;
@@ -48,6 +59,75 @@ pub const TRACKED_ACQUISITIONS: u32 = 5;
 
 /// Minimum level at which a log entry can raise the revision after a recovery.
 pub const REVISION_RAISE: u32 = 5;
+
+/// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
+/// differently who may revoke a lease that has the other two.
+const TRACKING_KEYS: [&[u8]; 3] = [b"/_tenure/revoked/", b"/_tenure/slot/", b"/_tenure/notice/"];
+
+/// Returns the lowest level at which all versions apply this command in the same way.
+///
+/// The patterns name every field, so that a new one does not compile until it has a level. A test
+/// does the same for the nested messages. Values of keys are opaque to apply, and are not examined.
+pub fn required(command: &Command) -> u32 {
+    // The author has no effect below the levels that `Machine::apply` checks itself.
+    let Command { author: _, guards: _, claims, operation } = command;
+    let for_claims = if claims.is_some() { AUTH } else { 0 };
+
+    // No version can apply a command without an operation.
+    operation.as_ref().map_or(u32::MAX, required_by_operation).max(for_claims)
+}
+
+fn required_by_operation(operation: &Operation) -> u32 {
+    match operation {
+        Operation::Put(put) => required_by_put(put),
+        Operation::Txn(txn) => required_by_txn(txn),
+        Operation::DeleteRange(DeleteRangeRequest { key: _, range_end: _, prev_kv: _ })
+        | Operation::Compact(CompactionRequest { revision: _, physical: _ })
+        | Operation::LeaseGrant(LeaseGrant { id: _, ttl: _ })
+        | Operation::LeaseRevoke(LeaseRevoke { id: _ })
+        | Operation::LeaseExpire(LeaseExpire { term: _, leases: _ })
+        | Operation::LeaseCheckpoint(LeaseCheckpoint { term: _, leases: _ })
+        | Operation::Alarm(AlarmRequest { action: _, member_id: _, alarm: _ })
+        | Operation::MemberPublish(MemberPublish { id: _, name: _, client_urls: _ }) => 0,
+        // Its proposer has asked the members. It is meant to stop an earlier version that joins later.
+        Operation::LevelRaise(LevelRaise { level: _, members: _ }) => 0,
+        Operation::CompactInternal(CompactInternal { revision: _ }) => INTERNAL_HISTORY,
+        Operation::RevisionRaise(RevisionRaise { revision: _, compact: _, completes_restore: _ }) => {
+            REVISION_RAISE
+        }
+        Operation::AuthChange(AuthChange { change }) => match change {
+            None
+            | Some(
+                Change::Enable(_)
+                | Change::Disable(_)
+                | Change::UserAdd(_)
+                | Change::UserDelete(_)
+                | Change::PasswordChange(_)
+                | Change::UserGrantRole(_)
+                | Change::UserRevokeRole(_)
+                | Change::RoleAdd(_)
+                | Change::RoleDelete(_)
+                | Change::RoleGrantPermission(_)
+                | Change::RoleRevokePermission(_),
+            ) => AUTH,
+        },
+    }
+}
+
+fn required_by_put(put: &PutRequest) -> u32 {
+    let PutRequest { key, value: _, lease: _, prev_kv: _, ignore_value: _, ignore_lease: _ } = put;
+    if TRACKING_KEYS.iter().any(|prefix| key.starts_with(prefix)) { TRACKED_ACQUISITIONS } else { 0 }
+}
+
+fn required_by_txn(txn: &TxnRequest) -> u32 {
+    let TxnRequest { compare: _, success, failure } = txn;
+    let levels = success.iter().chain(failure).map(|operation| match &operation.request {
+        Some(Request::RequestPut(put)) => required_by_put(put),
+        Some(Request::RequestTxn(nested)) => required_by_txn(nested),
+        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => 0,
+    });
+    levels.max().unwrap_or(0)
+}
 
 /// Returns an error if this version does not know the level. A member that applied its entries
 /// anyway would diverge from the others.

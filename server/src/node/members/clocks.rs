@@ -79,7 +79,8 @@ impl Members {
         }
         let mut client = JoiningClient::new(self.following.peers.channel(member, Lane::Forwarding)?);
         let (asked_ms, asked_unix_ms) = (self.clock.now_ms(), self.clock.unix_ms());
-        let answer = tokio::time::timeout(self.terms.patience, client.describe(DescribeRequest {})).await;
+        let answer =
+            tokio::time::timeout(self.terms.patience, client.describe(DescribeRequest::default())).await;
         let described = answer.ok()?.ok()?.into_inner();
         let took_ms = self.clock.now_ms() - asked_ms;
         let here_ms = i64::try_from(asked_unix_ms + took_ms / 2).ok()?;

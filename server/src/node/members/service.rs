@@ -50,9 +50,22 @@ struct DescribeService {
 
 #[tonic::async_trait]
 impl Joining for DescribeService {
-    async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<ClusterDescription>, Status> {
+    async fn describe(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<ClusterDescription>, Status> {
         let Members { following: MembershipFollower { view, peers, .. }, consensus, clock, terms, .. } =
             &self.members;
+
+        let DescribeRequest { cluster, member, incarnations } = request.into_inner();
+        let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
+        // The caller sees a conflict in the response.
+        if is_member && peers.incarnations().merge(MemberId(member), &incarnations).is_ok() {
+            peers.incarnations().flushed().await;
+        }
+        let incarnations = peers.incarnations().shared();
+        let voters = consensus.voters();
+
         // Read before the members, so that the list is never older than this index.
         let applied = consensus.progress().applied;
         let machine = view.machine();
@@ -63,6 +76,9 @@ impl Joining for DescribeService {
             removed: machine.members().removed().collect(),
             applied,
             unix_ms: clock.unix_ms(),
+            member: peers.own().0,
+            incarnations,
+            voters,
         }))
     }
 }
@@ -70,7 +86,7 @@ impl Joining for DescribeService {
 /// Returns whether the member `asked` knows that this one has been removed.
 pub async fn says_removed(peers: &Peers, asked: u64, own: MemberId) -> bool {
     let Some(channel) = peers.channel(asked, Lane::Forwarding) else { return false };
-    let answer = JoiningClient::new(channel).describe(DescribeRequest {}).await;
+    let answer = JoiningClient::new(channel).describe(DescribeRequest::default()).await;
     answer.is_ok_and(|answer| {
         let described = answer.into_inner();
         described.cluster == peers.cluster().0 && described.removed.contains(&own.0)

@@ -1,0 +1,192 @@
+//! Decides whether a member with an unused log may take part in Raft.
+//!
+//! It first asks all others whether they know it, and gives up if one does. Once those that respond
+//! form a quorum with it, they store its incarnation. So before its first vote or acknowledgement, a
+//! quorum can refuse any later incarnation. docs/guarantees.md describes the limits.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tenure_data::data_dir::{Identity, Origin};
+use tenure_data::ids::MemberId;
+use tenure_proto::internal::{ClusterDescription, DescribeRequest};
+
+use super::{Error, check_cluster, check_unknown, describe};
+use crate::clock::Clock;
+use crate::peers::Peers;
+use crate::peers::incarnations::Stage;
+use crate::transport::net::Net;
+
+/// The delay between two rounds of requests doubles from the first value to the second.
+const DELAY_MIN: Duration = Duration::from_millis(10);
+const DELAY_MAX: Duration = Duration::from_millis(250);
+/// Interval between two log lines about missing members.
+const LOG_INTERVAL_MS: u64 = 5_000;
+
+/// Responses by member id.
+type Responses = BTreeMap<u64, ClusterDescription>;
+
+/// A member's attempt to enter its cluster.
+pub struct Admission<'a> {
+    identity: &'a Identity,
+    peers: &'a Peers,
+    net: &'a Arc<dyn Net>,
+    clock: &'a dyn Clock,
+    /// Peer URLs and voters by the newest membership seen so far, and its applied index.
+    members: BTreeMap<u64, Vec<String>>,
+    voters: Vec<u64>,
+    applied: u64,
+}
+
+impl<'a> Admission<'a> {
+    pub fn new(
+        identity: &'a Identity,
+        peers: &'a Peers,
+        net: &'a Arc<dyn Net>,
+        clock: &'a dyn Clock,
+    ) -> Self {
+        let members = identity.first_members.clone();
+        let voters = members.keys().copied().collect();
+        Admission { identity, peers, net, clock, members, voters, applied: 0 }
+    }
+
+    /// Waits until a quorum has stored this member's incarnation. Calls `claim` once, before any
+    /// other member learns of it.
+    pub async fn run<E: From<Error>>(mut self, claim: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        let mut claim = Some(claim);
+        let mut known = self.peers.incarnations().known();
+        let mut delay = DELAY_MIN;
+        let grace_ends_ms = self.clock.now_ms() + self.peers.answer_timeout().as_millis() as u64;
+        let mut next_log_ms = grace_ends_ms;
+        loop {
+            let mut responses = self.ask().await?;
+
+            // Members often start together, and the slowest may be the one that has data. So a mere
+            // majority waits for one election timeout before it founds a cluster.
+            let may_proceed = self.missing(&responses).is_empty()
+                || responses.values().any(|response| !response.voters.is_empty())
+                || self.clock.now_ms() >= grace_ends_ms;
+            if may_proceed && self.is_quorum(&responses) {
+                claim.take().map_or(Ok(()), |claim| claim())?;
+                responses = self.register(&responses).await?;
+                if self.is_quorum(&responses) {
+                    return Ok(());
+                }
+            }
+
+            if self.clock.now_ms() >= next_log_ms {
+                next_log_ms = self.clock.now_ms() + LOG_INTERVAL_MS;
+                tracing::warn!(
+                    waiting_for = self.missing(&responses).join(","),
+                    "this member has no data and is waiting for a quorum; start the others with the same \
+                     --initial-cluster and --initial-cluster-token"
+                );
+            }
+            // A new entry means that another member has just found a quorum.
+            let _ = tokio::time::timeout(delay, known.changed()).await;
+            delay = (2 * delay).min(DELAY_MAX);
+        }
+    }
+
+    /// Asks all members, including those that only the responses name.
+    async fn ask(&mut self) -> Result<Responses, Error> {
+        loop {
+            let asked = self.members.clone();
+            let responses = self.send(DescribeRequest::default(), |_| true).await?;
+            responses.values().for_each(|response| self.follow_membership(response));
+            if self.members == asked {
+                return Ok(responses);
+            }
+        }
+    }
+
+    fn follow_membership(&mut self, response: &ClusterDescription) {
+        if response.applied <= self.applied || response.members.is_empty() {
+            return;
+        }
+
+        self.applied = response.applied;
+        self.members.extend(response.members.iter().map(|member| (member.id, member.peer_urls.clone())));
+        self.members.retain(|member, _| !response.removed.contains(member));
+        self.voters = if is_earlier_version(response) {
+            response.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
+        } else {
+            response.voters.clone()
+        };
+    }
+
+    /// Has the members that responded store this member's incarnation, and returns those that did.
+    /// Earlier versions count too: they recognize this member once it has published its name.
+    async fn register(&self, responded: &Responses) -> Result<Responses, Error> {
+        let incarnations = self.peers.incarnations();
+        incarnations.set_stage(Stage::Registering);
+
+        let mut responses = self.send(introduction(self.peers), |id| responded.contains_key(&id)).await?;
+        responses.retain(|id, response| {
+            let is_stored = response.incarnations.contains_key(&self.identity.member.0);
+            let agrees = incarnations.merge(MemberId(*id), &response.incarnations).is_ok();
+            is_earlier_version(response) || is_stored && agrees
+        });
+
+        incarnations.flushed().await;
+        if incarnations.stage() == Stage::Refused {
+            return Err(Error::AlreadyBootstrapped(self.identity.member));
+        }
+        Ok(responses)
+    }
+
+    /// Sends a request to the selected members. Fails if any of them objects to this member.
+    async fn send(
+        &self,
+        request: DescribeRequest,
+        selected: impl Fn(u64) -> bool,
+    ) -> Result<Responses, Error> {
+        let Identity { cluster, member: own, origin, .. } = *self.identity;
+        let mut calls = Vec::new();
+        for (&id, urls) in &self.members {
+            if id != own.0 && selected(id) {
+                let call = describe(urls, request.clone(), self.net, self.peers.answer_timeout());
+                calls.push(async move { Some((id, call.await?)) });
+            }
+        }
+
+        let incarnation = self.peers.incarnations().known().borrow().get(&own.0).copied();
+        let mut responses = Responses::new();
+        for (id, response) in join_all(calls).await.into_iter().flatten() {
+            if origin == Origin::Founded {
+                check_cluster(cluster, &response)?;
+            }
+            check_unknown(self.identity, incarnation, &response)?;
+            if response.cluster == cluster.0 && (response.member == id || is_earlier_version(&response)) {
+                responses.insert(id, response);
+            }
+        }
+        Ok(responses)
+    }
+
+    fn is_present(&self, member: u64, responses: &Responses) -> bool {
+        member == self.identity.member.0 || responses.contains_key(&member)
+    }
+
+    fn is_quorum(&self, responses: &Responses) -> bool {
+        2 * self.voters.iter().filter(|voter| self.is_present(**voter, responses)).count() > self.voters.len()
+    }
+
+    /// Returns the peer URLs of the members that did not respond.
+    fn missing(&self, responses: &Responses) -> Vec<String> {
+        let missing = self.members.iter().filter(|(id, _)| !self.is_present(**id, responses));
+        missing.flat_map(|(_, urls)| urls.clone()).collect()
+    }
+}
+
+/// Returns the request that makes another member store the incarnations known here.
+pub fn introduction(peers: &Peers) -> DescribeRequest {
+    let incarnations = peers.incarnations().shared();
+    DescribeRequest { cluster: peers.cluster().0, member: peers.own().0, incarnations }
+}
+
+fn is_earlier_version(response: &ClusterDescription) -> bool {
+    response.member == 0
+}

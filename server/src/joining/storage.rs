@@ -1,0 +1,80 @@
+//! Ties this member's incarnation to its Raft log, and keeps the known incarnations on disk.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_data::incarnations;
+use tenure_disk::Disk;
+use tenure_disk::store::Store;
+use tenure_disk::wal::{Vote, Wal};
+use tokio::sync::oneshot;
+
+use super::Error;
+use crate::peers::Peers;
+use crate::peers::incarnations::Stage;
+use crate::simulation;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Loads the incarnations in `dir` into `peers`, and returns the task that stores their changes.
+/// `random` becomes this member's incarnation if it needs one. `claimed` says whether the directory
+/// has an identity. If the log is unused, `peers` refuses all calls until the member is admitted.
+pub async fn open_incarnations(
+    peers: &Peers,
+    disk: Arc<dyn Disk>,
+    dir: &Path,
+    wal: &Wal,
+    store: &Store,
+    claimed: bool,
+    random: u64,
+) -> Result<impl Future<Output = ()> + use<>, Error> {
+    let own = peers.own();
+    let failed = |error: io::Error| Error::Storage { dir: dir.to_owned(), reason: error.to_string() };
+    let mut table = incarnations::load(&*disk, dir, peers.cluster(), own).map_err(failed)?;
+
+    let has_incarnation = table.contains_key(&own.0);
+    let is_used = wal.state().last.is_some() || wal.vote().is_some_and(|vote| vote.term > 0);
+    let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != own.0);
+    if is_new_log && (store.applied().is_some() || claimed && has_incarnation) {
+        return Err(Error::LogLost(own));
+    }
+
+    if is_new_log || !has_incarnation {
+        table.insert(own.0, random);
+        incarnations::save(&*disk, dir, peers.cluster(), own, &table).map_err(failed)?;
+    }
+    if is_new_log {
+        // To Raft, a vote of term 0 is the same as none. It tells an unused log from a lost one.
+        let (done, saved) = oneshot::channel();
+        let vote = Vote { term: 0, node: own.0, committed: false };
+        wal.save_vote(vote, move |outcome| drop(done.send(outcome)));
+        saved.await.map_err(io::Error::other).flatten().map_err(failed)?;
+    }
+
+    peers.incarnations().restore(table, if is_used { Stage::Admitted } else { Stage::Asking });
+
+    let mut known = peers.incarnations().known();
+    let peers = peers.clone();
+    let dir = dir.to_owned();
+    Ok(async move {
+        while known.changed().await.is_ok() {
+            while let Err(error) = save(&peers, disk.clone(), dir.clone()).await {
+                tracing::warn!(%error, dir = %dir.display(), "cannot write {}; retrying", incarnations::FILE);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    })
+}
+
+async fn save(peers: &Peers, disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<()> {
+    let cluster = peers.cluster();
+    let own = peers.own();
+    let table = peers.incarnations().known().borrow().clone();
+    let write = move || incarnations::save(&*disk, &dir, cluster, own, &table).map(|()| table);
+
+    let saved = simulation::blocking(write).await.map_err(io::Error::other)??;
+    peers.incarnations().set_durable(saved);
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Spreads incarnations to members that were down when they were registered. Calls carry them too,
+//! but followers do not call each other, and a leader's streams stay open.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tenure_data::ids::MemberId;
+use tenure_grpc::internal::joining_client::JoiningClient;
+
+use super::Members;
+use crate::joining;
+use crate::peers::Lane;
+use crate::peers::incarnations::Stage;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Members {
+    /// Runs the task that sends the known incarnations to each member that may lack some.
+    pub async fn spread_incarnations(self) {
+        let incarnations = self.following.peers.incarnations();
+        incarnations.reached(Stage::Admitted).await;
+
+        let mut known = incarnations.known();
+        let mut delivered = BTreeMap::new();
+        loop {
+            let table = known.borrow_and_update().clone();
+            delivered.retain(|_, sent| *sent == table);
+
+            let mut due = self.list();
+            due.retain(|member| member.id != self.following.own.0 && !delivered.contains_key(&member.id));
+            let reached = join_all(due.into_iter().map(|member| self.exchange(member.id))).await;
+            delivered.extend(reached.into_iter().flatten().map(|member| (member, table.clone())));
+
+            let _ = tokio::time::timeout(RETRY_DELAY, known.changed()).await;
+        }
+    }
+
+    /// Exchanges tables with a member, and returns its id if they agree.
+    async fn exchange(&self, member: u64) -> Option<u64> {
+        let peers = &self.following.peers;
+        let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
+        let call = client.describe(joining::introduction(peers));
+        let response = tokio::time::timeout(self.terms.patience, call).await.ok()?.ok()?.into_inner();
+
+        if response.cluster != peers.cluster().0 {
+            return None;
+        }
+        peers.incarnations().merge(MemberId(member), &response.incarnations).ok().map(|()| member)
+    }
+
+    /// Waits until another member turns out to know this one with another log. It must stop then.
+    pub async fn expelled(&self) {
+        self.following.peers.incarnations().reached(Stage::Refused).await;
+    }
+}

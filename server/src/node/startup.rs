@@ -1,0 +1,88 @@
+//! The steps between the start of a node and its first client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_data::data_dir::{Identity, Origin};
+use tenure_data::ids::MemberId;
+use tenure_state::level::LATEST;
+
+use super::{Node, StartError};
+use crate::joining::{self, Admission};
+use crate::peers::incarnations::Stage;
+use crate::transport::net::Net;
+
+/// Interval between two checks whether this member can serve.
+const READY_LOOK: Duration = Duration::from_millis(5);
+/// Maximum time that a member waits for the cluster's feature level before it serves.
+const LEVEL_PATIENCE: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Waits until a member with an unused log is admitted, then lets it take part in Raft. Peers
+    /// must be served meanwhile. `claim` stores the identity; it is not called if the log is in use.
+    pub async fn enter<E: From<joining::Error>>(
+        &self,
+        identity: &Identity,
+        net: &Arc<dyn Net>,
+        claim: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        if self.peers.incarnations().stage() == Stage::Admitted {
+            return Ok(());
+        }
+        Admission::new(identity, &self.peers, net, &*self.clock).run(claim).await?;
+
+        // Before any call is accepted: after a vote, openraft refuses the founding entry.
+        if identity.origin == Origin::Founded {
+            let founded = self.consensus.found(identity.first_members.clone()).await;
+            founded.map_err(|error| joining::Error::Founding(error.to_string()))?;
+        }
+        self.peers.incarnations().set_stage(Stage::Admitted);
+        Ok(())
+    }
+
+    /// Waits until this member can serve.
+    ///
+    /// - There is a leader.
+    /// - All entries acknowledged earlier are applied here, so that clients never see an older
+    ///   state than before.
+    /// - If this member leads, it counts the leases' time.
+    /// - The log contains this member's name and addresses.
+    /// - The cluster has its feature level, so that a new cluster keeps all promises from its first
+    ///   request on. This is not awaited for long, because an earlier version may run elsewhere.
+    pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
+        let leadership = self.consensus.leadership();
+        let mut looked_ms = 0;
+        while let Err(unavailable) = self.read_index.confirm().await {
+            if let Some(failure) = self.consensus.failure() {
+                return Err(StartError::new(failure));
+            }
+            tracing::warn!(?unavailable, "still waiting for a leader before serving");
+        }
+        loop {
+            let now = *leadership.borrow();
+            let published =
+                self.view.machine().members().get(member.0).is_some_and(|own| !own.name.is_empty());
+            let counts = !now.here || self.leases.counted().await.is_ok();
+            let is_settled =
+                self.view.machine().level() >= LATEST || looked_ms >= self.level_patience().as_millis();
+            if now.leader.is_some() && published && counts && is_settled {
+                return Ok(());
+            }
+            if let Some(failure) = self.consensus.failure() {
+                return Err(StartError::new(failure));
+            }
+            tokio::time::sleep(READY_LOOK).await;
+            looked_ms += READY_LOOK.as_millis();
+            if looked_ms % 5_000 == 0 {
+                tracing::warn!(leader = now.leader, published, counts, "still waiting to serve");
+            }
+        }
+    }
+
+    /// Returns how long to wait for the feature level. If a member has never started, the leader's
+    /// request to it may have to time out first.
+    fn level_patience(&self) -> Duration {
+        let all_started = self.view.machine().members().iter().all(|member| !member.name.is_empty());
+        if all_started { LEVEL_PATIENCE } else { LEVEL_PATIENCE + 2 * self.peers.answer_timeout() }
+    }
+}

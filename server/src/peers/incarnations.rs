@@ -1,0 +1,222 @@
+//! Keeps a member that lost its log, and any cluster founded with its help, apart from the members
+//! that knew it before.
+//!
+//! Every call between members carries all incarnations that the caller knows. The receiver refuses
+//! the call if it knows another incarnation of any member, and otherwise adopts the new ones. A
+//! member that hears of another incarnation of itself stops. Earlier versions send and check none.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tenure_data::ids::MemberId;
+use tenure_data::incarnations::{self, Table};
+use tokio::sync::watch;
+
+/// Name of the metadata that carries the caller's table.
+pub const HEADER: &str = "tenure-incarnations";
+
+/// Number of entries above which those of removed members are dropped.
+const ENTRIES_KEPT: usize = 64;
+/// Maximum number of entries. They take half of HTTP/2's 16 KiB for headers.
+const ENTRIES_MAX: usize = 240;
+
+/// Reason to refuse another member's call.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("this member is starting for the first time and waits for a quorum")]
+    Waiting,
+    #[error("member {0} has run with two different data directories")]
+    Conflict(MemberId),
+    #[error("`{HEADER}` is malformed")]
+    Malformed,
+}
+
+/// Progress of a member from an empty log to its part in Raft.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Withholds its incarnation, so that a start on a wrong directory leaves no trace at others.
+    Asking,
+    /// Has its incarnation recorded by the others.
+    Registering,
+    Admitted,
+    /// Another member knows another incarnation of this one. This stage is final.
+    Refused,
+}
+
+/// The incarnations that this member knows. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct Incarnations {
+    own: MemberId,
+    stage: watch::Sender<Stage>,
+    known: watch::Sender<Table>,
+    durable: watch::Sender<Table>,
+    /// Members about which a conflict was logged.
+    reported: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+impl Incarnations {
+    /// Creates an empty table that refuses nothing until [`Incarnations::restore`] is called.
+    pub fn new(own: MemberId) -> Incarnations {
+        Incarnations {
+            own,
+            stage: watch::Sender::new(Stage::Admitted),
+            known: watch::Sender::default(),
+            durable: watch::Sender::default(),
+            reported: Arc::default(),
+        }
+    }
+
+    /// Sets the table that is on disk. Call it before any peer is served.
+    pub fn restore(&self, table: Table, stage: Stage) {
+        self.known.send_replace(table.clone());
+        self.set_durable(table);
+        self.set_stage(stage);
+    }
+
+    pub fn stage(&self) -> Stage {
+        *self.stage.borrow()
+    }
+
+    pub fn set_stage(&self, next: Stage) {
+        self.stage.send_modify(|stage| {
+            if *stage != Stage::Refused {
+                *stage = next;
+            }
+        });
+    }
+
+    /// Waits until this member is at a stage.
+    pub async fn reached(&self, wanted: Stage) {
+        // Cannot fail, because `self` holds the sender.
+        let _ = self.stage.subscribe().wait_for(|stage| *stage == wanted).await;
+    }
+
+    /// Returns a receiver for the whole table.
+    pub fn known(&self) -> watch::Receiver<Table> {
+        self.known.subscribe()
+    }
+
+    /// Returns the entries that other members may learn.
+    pub fn shared(&self) -> Table {
+        let mut table = self.known.borrow().clone();
+        if matches!(self.stage(), Stage::Asking | Stage::Refused) {
+            table.remove(&self.own.0);
+        }
+        table
+    }
+
+    /// Returns the value of [`HEADER`] for a call, in visible ASCII.
+    pub fn header(&self) -> String {
+        incarnations::format(&self.shared())
+    }
+
+    /// Decides whether to serve a call that came with this value of [`HEADER`].
+    pub fn check_call(&self, caller: MemberId, header: Option<&[u8]>) -> Result<(), Refusal> {
+        let theirs = str::from_utf8(header.unwrap_or_default()).ok().and_then(incarnations::parse);
+        self.merge(caller, &theirs.ok_or(Refusal::Malformed)?)?;
+
+        match self.stage() {
+            Stage::Admitted => Ok(()),
+            Stage::Asking | Stage::Registering => Err(Refusal::Waiting),
+            Stage::Refused => Err(Refusal::Conflict(self.own)),
+        }
+    }
+
+    /// Adopts the entries of a peer's table: all of them, or none if one conflicts.
+    pub fn merge(&self, peer: MemberId, theirs: &Table) -> Result<(), Refusal> {
+        let mut conflicts = Vec::new();
+        self.known.send_if_modified(|known| {
+            let differs = |member: &u64| known.get(member).is_some_and(|ours| *ours != theirs[member]);
+            conflicts.extend(theirs.keys().copied().filter(differs));
+
+            let before = known.len();
+            if conflicts.is_empty() {
+                known.extend(theirs.iter().take(ENTRIES_MAX.saturating_sub(before)));
+            }
+            known.len() > before
+        });
+
+        if conflicts.contains(&self.own.0) {
+            self.set_stage(Stage::Refused);
+            return Err(Refusal::Conflict(self.own));
+        }
+        let Some(&member) = conflicts.first() else { return Ok(()) };
+        if self.reported.lock().insert(member) {
+            tracing::error!(
+                member = %MemberId(member), %peer,
+                "a member was restarted without its data, so the history of this peer may differ; refusing its \
+                 calls. Keep the members that have the data, and remove and add the others with empty data \
+                 directories. Without a quorum, use --force-new-cluster on a member that has the data"
+            );
+        }
+        Err(Refusal::Conflict(MemberId(member)))
+    }
+
+    /// Drops the entries of removed members once the table is large.
+    pub fn prune(&self, is_removed: impl Fn(u64) -> bool) {
+        self.known.send_if_modified(|known| {
+            let before = known.len();
+            if before > ENTRIES_KEPT {
+                known.retain(|member, _| *member == self.own.0 || !is_removed(*member));
+            }
+            known.len() < before
+        });
+    }
+
+    pub fn set_durable(&self, table: Table) {
+        self.durable.send_replace(table);
+    }
+
+    /// Waits until the table is on disk.
+    pub async fn flushed(&self) {
+        // Cannot fail, because `self` holds the sender.
+        let _ = self.durable.subscribe().wait_for(|durable| *durable == *self.known.borrow()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: MemberId = MemberId(3);
+
+    fn member_one(stage: Stage) -> Incarnations {
+        let incarnations = Incarnations::new(MemberId(1));
+        incarnations.restore(Table::from([(1, 0xa), (2, 0xb)]), stage);
+        incarnations
+    }
+
+    #[test]
+    fn conflicting_table_is_refused_as_a_whole() {
+        let member = member_one(Stage::Admitted);
+        assert_eq!(member.check_call(PEER, Some(b"2=f;3=c;")), Err(Refusal::Conflict(MemberId(2))));
+        assert_eq!(member.check_call(PEER, Some(b"3=c")), Err(Refusal::Malformed));
+        assert_eq!(member.header(), "1=a;2=b;");
+
+        assert_eq!(member.check_call(PEER, None), Ok(()));
+        assert_eq!(member.check_call(PEER, Some(b"2=b;3=c;")), Ok(()));
+        assert_eq!(member.header(), "1=a;2=b;3=c;");
+    }
+
+    #[test]
+    fn waiting_member_serves_no_call_and_a_refusal_is_final() {
+        let member = member_one(Stage::Asking);
+        assert_eq!(member.check_call(PEER, None), Err(Refusal::Waiting));
+        assert_eq!(member.header(), "2=b;");
+
+        assert_eq!(member.check_call(PEER, Some(b"1=f;")), Err(Refusal::Conflict(MemberId(1))));
+        member.set_stage(Stage::Admitted);
+        assert_eq!(member.check_call(PEER, None), Err(Refusal::Conflict(MemberId(1))));
+    }
+
+    #[test]
+    fn table_is_bounded_and_drops_removed_members() {
+        let member = member_one(Stage::Admitted);
+        assert_eq!(member.merge(PEER, &(3..1_000).map(|id| (id, id)).collect()), Ok(()));
+        assert_eq!(member.shared().len(), ENTRIES_MAX);
+
+        member.prune(|id| id > 2);
+        assert_eq!(member.header(), "1=a;2=b;");
+    }
+}

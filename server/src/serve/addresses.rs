@@ -1,0 +1,44 @@
+//! Turns the addresses of a flag into those that are bound, in the order of binding.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv6Addr, SocketAddr};
+
+use tenure_data::urls::Scheme;
+
+use crate::config::{ListenAddress, ListenUrl};
+use crate::transport::tls::Schemes;
+
+/// Returns the addresses of these URLs. An address that is listed with and without TLS is one, at
+/// which the first byte tells the two apart.
+///
+/// The order is descending, so `0.0.0.0` comes last and leaves IPv6 to a specific address that is
+/// listed with the same port.
+pub fn addresses(urls: &[ListenUrl]) -> Vec<(&ListenAddress, Schemes)> {
+    let mut addresses = BTreeMap::new();
+    for url in urls {
+        let is_covering = |other: &&ListenUrl| {
+            other.tcp_address().zip(url.tcp_address()).is_some_and(|(other, own)| covers(other, own))
+        };
+        let address = urls.iter().find(is_covering).unwrap_or(url).address();
+
+        let schemes = addresses.entry(address).or_insert(Schemes { plain: false, tls: false });
+        match url.url().scheme() {
+            Scheme::Http | Scheme::Unix => schemes.plain = true,
+            Scheme::Https | Scheme::Unixs => schemes.tls = true,
+        }
+    }
+    addresses.into_iter().rev().collect()
+}
+
+/// Does the same as [`addresses`] for socket addresses.
+pub fn socket_addresses(listed: &[SocketAddr]) -> Vec<SocketAddr> {
+    let mut addresses = listed.to_vec();
+    addresses.retain(|address| !listed.iter().any(|other| covers(*other, *address)));
+    addresses.sort_unstable_by(|a, b| b.cmp(a));
+    addresses
+}
+
+/// Returns whether these are `0.0.0.0` and `[::]` with the same port, which share one socket.
+fn covers(v4: SocketAddr, v6: SocketAddr) -> bool {
+    v4.is_ipv4() && v4.ip().is_unspecified() && v6 == SocketAddr::from((Ipv6Addr::UNSPECIFIED, v4.port()))
+}

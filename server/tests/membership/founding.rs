@@ -1,0 +1,55 @@
+//! A majority of the founders is a complete cluster, and a minority waits.
+
+use serde_json::json;
+use tenure_harness::{Cluster, free_port, get};
+
+use super::support::{WAITING, call, start, wait_for_log};
+
+#[test]
+fn majority_of_founders_has_all_features_and_the_last_joins_later() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    start(&mut cluster, &[0, 1]);
+    call(&cluster.members[0], "/v3/auth/role/add", &json!({"name": "shop"}));
+    let session = call(&cluster.members[0], "/v1/sessions/open", &json!({"ttl": 60}));
+    assert_eq!(session["tracks_acquisitions"], true, "{session}");
+
+    cluster.members[1].kill();
+    cluster.members[2].restart();
+    assert_eq!(call(&cluster.members[2], "/v3/auth/role/list", &json!({}))["roles"], json!(["shop"]));
+}
+
+#[test]
+fn waiting_founder_names_the_others_answers_probes_and_can_be_restarted() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    let metrics = free_port();
+    let awaited = cluster.members[1].launch.peer_url();
+    let founder = &mut cluster.members[0];
+    founder.launch.extra.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"));
+
+    founder.begin();
+    wait_for_log(founder, WAITING);
+    assert!(founder.log().lines().any(|line| line.contains(WAITING) && line.contains(&awaited)));
+    assert!(get(metrics, "/livez").0.starts_with("HTTP/1.1 200"));
+    assert!(get(metrics, "/health").0.starts_with("HTTP/1.1 503"));
+    founder.stop();
+    assert!(founder.log().contains("received SIGTERM"));
+
+    start(&mut cluster, &[0, 1]);
+}
+
+#[test]
+fn founder_that_is_killed_while_it_registers_starts_again() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    cluster.members[0].begin();
+    wait_for_log(&cluster.members[0], WAITING);
+
+    // Member 0 learns the incarnation but cannot store it, so it never confirms the registration.
+    let obstacle = cluster.members[0].launch.data_dir.join("INCARNATIONS.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    cluster.members[1].begin();
+    wait_for_log(&cluster.members[0], "cannot write INCARNATIONS");
+    cluster.members[1].kill();
+
+    std::fs::remove_dir(obstacle).unwrap();
+    cluster.members[1].restart();
+}

@@ -1,0 +1,140 @@
+//! A member that lost its log stays out of its cluster, in every order of starts.
+
+use std::fs;
+
+use serde_json::json;
+use tenure_harness::{Cluster, Server};
+
+use super::support::{WAITING, add_member, call, has_key, start, wait_for_log, write_key};
+
+fn wipe(member: &mut Server) {
+    member.kill();
+    fs::remove_dir_all(&member.launch.data_dir).unwrap();
+}
+
+fn begin_waiting(member: &mut Server) {
+    member.begin();
+    wait_for_log(member, WAITING);
+}
+
+fn assert_refused(member: &mut Server) {
+    assert_eq!(member.wait_until_ended(), Some(1));
+    let log = member.latest_log();
+    assert!(log.contains("has already been bootstrapped") && log.contains("member remove"), "{log}");
+}
+
+#[test]
+fn wiped_member_that_starts_first_is_refused_and_can_be_replaced() {
+    let mut cluster = Cluster::start(3);
+    let id = call(&cluster.members[1], "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
+    assert!(!has_key(&cluster.members[2]));
+    cluster.members[2].stop();
+    write_key(&cluster.members[0]);
+    cluster.members[0].kill();
+    wipe(&mut cluster.members[1]);
+
+    begin_waiting(&mut cluster.members[1]);
+    cluster.members[2].begin();
+    assert_refused(&mut cluster.members[1]);
+    cluster.members[0].restart();
+    cluster.members[2].wait_until_ready();
+    assert!(has_key(&cluster.members[2]));
+
+    let urls = [cluster.members[1].launch.peer_url()];
+    call(&cluster.members[0], "/v3/cluster/member/remove", &json!({"ID": id}));
+    call(&cluster.members[0], "/v3/cluster/member/add", &json!({"peerURLs": urls}));
+    cluster.members[1].launch.extra.push("--initial-cluster-state=existing".to_owned());
+    cluster.members[1].restart();
+    assert!(has_key(&cluster.members[1]));
+}
+
+#[test]
+fn two_wiped_members_of_five_are_refused_and_return_with_their_data() {
+    let mut cluster = Cluster::start(5);
+    write_key(&cluster.members[2]);
+    cluster.members.iter_mut().for_each(Server::kill);
+    for member in &mut cluster.members[..2] {
+        member.launch.data_dir.set_extension("empty");
+        begin_waiting(member);
+    }
+
+    cluster.members[2].begin();
+    for member in &mut cluster.members[..2] {
+        assert_refused(member);
+        member.launch.data_dir.set_extension("");
+    }
+    start(&mut cluster, &[0, 1]);
+    assert!(has_key(&cluster.members[0]));
+}
+
+#[test]
+fn peer_that_has_applied_nothing_refuses_a_wiped_member() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    start(&mut cluster, &[0, 1]);
+    cluster.members[0].kill();
+    wipe(&mut cluster.members[1]);
+
+    // Leaves member 0 with nothing but the registration of member 1.
+    let data_dir = cluster.members[0].launch.data_dir.clone();
+    fs::remove_file(data_dir.join("IDENTITY")).unwrap();
+    for dir in ["wal", "state"] {
+        fs::remove_dir_all(data_dir.join(dir)).unwrap();
+    }
+    begin_waiting(&mut cluster.members[0]);
+    cluster.members[1].begin();
+    assert_refused(&mut cluster.members[1]);
+}
+
+#[test]
+fn added_member_that_lost_its_log_or_its_directory_is_refused() {
+    let mut cluster = Cluster::start(1);
+    let added = add_member(&mut cluster);
+    let member = &mut cluster.members[added];
+    member.restart();
+    member.kill();
+
+    for lost in ["wal", "state", ""] {
+        fs::remove_dir_all(member.launch.data_dir.join(lost)).unwrap();
+        member.begin();
+        assert_refused(member);
+    }
+}
+
+#[test]
+fn wiped_majority_stops_when_the_member_with_the_data_returns() {
+    let mut cluster = Cluster::start(3);
+    write_key(&cluster.members[0]);
+    cluster.members[0].stop();
+    cluster.members[1..].iter_mut().for_each(wipe);
+    start(&mut cluster, &[1, 2]);
+
+    cluster.members[0].begin();
+    cluster.members[1..].iter_mut().for_each(assert_refused);
+    assert_recoverable(&mut cluster.members[0]);
+}
+
+#[test]
+fn cluster_founded_again_with_an_unused_founder_is_kept_apart() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    start(&mut cluster, &[0, 1]);
+    write_key(&cluster.members[0]);
+    cluster.members[0].stop();
+    wipe(&mut cluster.members[1]);
+    start(&mut cluster, &[1, 2]);
+
+    cluster.members[0].begin();
+    assert_refused(&mut cluster.members[1]);
+    for member in [0, 2] {
+        wait_for_log(&cluster.members[member], "a member was restarted without its data");
+    }
+    assert_recoverable(&mut cluster.members[0]);
+}
+
+fn assert_recoverable(survivor: &mut Server) {
+    survivor.stop();
+    assert!(!survivor.latest_log().contains("ready to serve"));
+
+    survivor.launch.extra.push("--force-new-cluster".to_owned());
+    survivor.restart();
+    assert!(has_key(survivor));
+}

@@ -1,0 +1,229 @@
+//! Nothing above the cluster's feature level reaches the log, and an earlier version cannot join a
+//! cluster above its own level.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use serde_json::json;
+use tenure_data::entry::Proposal;
+use tenure_disk::Files;
+use tenure_disk::wal::{Wal, WalOptions};
+use tenure_grpc::etcdserverpb::auth_client::AuthClient;
+use tenure_grpc::internal::feature_level_client::FeatureLevelClient;
+use tenure_grpc::internal::feature_level_server::{FeatureLevel, FeatureLevelServer};
+use tenure_harness::{Cluster, Launch, Server, eventually};
+use tenure_proto::etcdserverpb::request_op::Request::{RequestPut, RequestTxn};
+use tenure_proto::etcdserverpb::{AuthRoleAddRequest, PutRequest, RequestOp, TxnRequest};
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{Claims, Command, KnownLevelRequest, KnownLevelResponse};
+use tenure_state::level::{self, LATEST};
+use tonic::transport::server::TcpIncoming;
+use tonic::{Code, Request, Response, Status};
+
+use super::rpcs::call_all;
+use super::support::{BOUND, add_member, call, has_key, start, wait_for_any_log, wait_for_level, write_key};
+
+const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
+
+/// A stand-in for a member that only reports a feature level.
+struct ReportsLevel(Arc<AtomicU32>);
+
+#[tonic::async_trait]
+impl FeatureLevel for ReportsLevel {
+    async fn known_level(
+        &self,
+        _: Request<KnownLevelRequest>,
+    ) -> Result<Response<KnownLevelResponse>, Status> {
+        Ok(Response::new(KnownLevelResponse { level: self.0.load(Ordering::Relaxed) }))
+    }
+}
+
+/// Starts a cluster whose last founder is a stand-in, and returns the level that it reports.
+fn cluster_at_level(size: usize, level: u32) -> (Cluster, Arc<AtomicU32>) {
+    let mut cluster = Cluster::prepared(size, &FLAGS);
+    let reported = Arc::new(AtomicU32::new(level));
+    let address = ([127, 0, 0, 1], cluster.members[size - 1].launch.peer_port).into();
+    let service = FeatureLevelServer::new(ReportsLevel(reported.clone()));
+    let incoming = TcpIncoming::bind(address).unwrap();
+    tokio::spawn(async { tonic::transport::Server::builder().serve_with_incoming(service, incoming).await });
+
+    start(&mut cluster, &(0..size - 1).collect::<Vec<_>>());
+    (cluster, reported)
+}
+
+/// Compares history, leases, alarms and members.
+fn assert_same_data(members: &[Server]) {
+    let revision = call(&members[0], "/v3/kv/put", &json!({"key": "a2V5"}))["header"]["revision"].take();
+    let data = |member: &Server| {
+        let all = json!({"key": "AA==", "range_end": "AA==", "revision": revision});
+        let internal = json!({"key": "L190ZW51cmUv", "range_end": "L190ZW51cmUw", "revision": revision});
+        [
+            call(member, "/v3/kv/range", &all)["kvs"].take(),
+            call(member, "/v3/kv/range", &internal)["kvs"].take(),
+            call(member, "/v3/maintenance/hashkv", &json!({"revision": revision}))["hash"].take(),
+            call(member, "/v3/maintenance/alarm", &json!({}))["alarms"].take(),
+            call(member, "/v3/cluster/member/list", &json!({}))["members"].take(),
+        ]
+    };
+    members[1..].iter().for_each(|member| assert_eq!(data(member), data(&members[0])));
+
+    // Leases cannot be read at a revision, and one may expire between two requests.
+    let leases = |member| call(member, "/v3/lease/leases", &json!({}))["leases"].take();
+    let agree = || members.iter().all(|member| leases(member) == leases(&members[0])).then_some(());
+    eventually("the same leases on all members", BOUND, agree);
+}
+
+/// Stops a member and returns the highest level that a command in its log requires.
+fn level_of_log(member: &mut Server) -> u32 {
+    member.stop();
+    let wal = Wal::open(Arc::new(Files), &member.launch.data_dir.join("wal"), WalOptions::default()).unwrap();
+    let entries = wal.read(0..u64::MAX, u64::MAX).unwrap().into_iter();
+    let commands = entries.filter_map(|(id, bytes)| Proposal(bytes).command(id.index).ok());
+    commands.map(|(command, _)| level::required(&command)).max().unwrap()
+}
+
+#[test]
+fn level_of_a_command_covers_its_operation_claims_and_nested_keys() {
+    let required = |operation, claims| {
+        level::required(&Command { operation: Some(operation), claims, ..Command::default() })
+    };
+    let txn =
+        |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..Default::default() };
+    let nested_put = |key: &'static str| {
+        Operation::Txn(txn(RequestTxn(txn(RequestPut(PutRequest { key: key.into(), ..Default::default() })))))
+    };
+
+    assert_eq!(required(nested_put("/_tenure/lock/a"), None), 0);
+    assert_eq!(required(nested_put("/_tenure/lock/a"), Some(Claims::default())), 2);
+    assert_eq!(required(nested_put("/_tenure/slot/a"), None), 5);
+    assert_eq!(required(Operation::CompactInternal(Default::default()), None), 1);
+    assert_eq!(required(Operation::AuthChange(Default::default()), None), 2);
+    assert_eq!(required(Operation::RevisionRaise(Default::default()), None), 5);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_rpc_proposes_a_command_above_the_feature_level() {
+    for (level, highest_command) in [(0, 0), (4, level::AUTH), (LATEST, LATEST)] {
+        let (mut cluster, _) = cluster_at_level(3, level);
+        if level > 0 {
+            wait_for_level(&cluster, level);
+        }
+        call_all(&cluster.members[0], level, "first").await;
+        call_all(&cluster.members[1], level, "second").await;
+
+        assert_same_data(&cluster.members[..2]);
+        assert_eq!(level_of_log(&mut cluster.members[0]), highest_command);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_that_has_not_applied_the_level_accepts_its_commands() {
+    let (cluster, reported) = cluster_at_level(5, 0);
+    let leader = cluster.leader().await;
+    let follower = &cluster.members[(leader + 1) % 4];
+    let mut client = AuthClient::connect(follower.endpoint()).await.unwrap();
+    let role = AuthRoleAddRequest { name: "shop".into() };
+    assert_eq!(client.role_add(role.clone()).await.unwrap_err().code(), Code::FailedPrecondition);
+
+    // The follower reports its level as soon as it resumes, while it still has these entries to fetch.
+    follower.freeze();
+    for _ in 0..12 {
+        call(&cluster.members[leader], "/v3/kv/put", &json!({"key": "a2V5", "value": "A".repeat(1 << 20)}));
+    }
+    reported.store(LATEST, Ordering::Relaxed);
+    follower.go_on();
+    wait_for_level(&cluster, LATEST);
+    client.role_add(role).await.unwrap();
+}
+
+fn earlier_release() -> PathBuf {
+    std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must name an earlier tenured").into()
+}
+
+/// Returns the highest level that member 0 knows.
+async fn known_level(cluster: &Cluster) -> u32 {
+    let header = cluster.status(0).await.unwrap().header.unwrap();
+    let mut request = Request::new(KnownLevelRequest {});
+    for (name, id) in [
+        ("tenure-cluster", header.cluster_id),
+        ("tenure-from", header.member_id),
+        ("tenure-to", header.member_id),
+    ] {
+        request.metadata_mut().insert(name, format!("{id:x}").parse().unwrap());
+    }
+
+    let mut client = FeatureLevelClient::connect(cluster.members[0].launch.peer_url()).await.unwrap();
+    client.known_level(request).await.map_or(0, |response| response.get_ref().level)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+async fn every_rpc_leaves_members_of_an_earlier_release_with_the_same_data() {
+    let mut cluster = Cluster::prepared(3, &FLAGS);
+    cluster.members[..2].iter_mut().for_each(|member| member.launch.program = earlier_release());
+    start(&mut cluster, &[0, 1, 2]);
+    let level = known_level(&cluster).await;
+    if level > 0 {
+        wait_for_level(&cluster, level);
+    }
+
+    for (leader, name) in [(0, "old-leader"), (2, "new-leader")] {
+        let id = cluster.status(leader).await.unwrap().header.unwrap().member_id;
+        let current = &cluster.members[cluster.leader().await];
+        call(current, "/v3/maintenance/transfer-leadership", &json!({"targetID": id.to_string()}));
+
+        call_all(&cluster.members[2], level, name).await;
+        assert_same_data(&cluster.members);
+    }
+    assert!(level_of_log(&mut cluster.members[2]) <= level);
+}
+
+/// Starts a member with the earlier release, which must stop, and then with this one.
+fn assert_joins_only_after_upgrade(cluster: &mut Cluster, late: usize) {
+    let member = &mut cluster.members[late];
+    member.launch.program = earlier_release();
+    member.begin();
+    assert_eq!(member.wait_until_ended(), Some(1));
+    assert!(member.log().contains("upgrade this member") && !member.log().contains("ready to serve"));
+
+    write_key(&cluster.members[0]);
+    cluster.members[late].launch.program = Launch::program_under_test();
+    cluster.members[late].restart();
+    assert!(has_key(&cluster.members[late]));
+}
+
+#[test]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+fn late_founder_of_an_earlier_release_stops_until_it_is_upgraded() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    start(&mut cluster, &[0, 1]);
+    assert_joins_only_after_upgrade(&mut cluster, 2);
+}
+
+#[test]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+fn added_member_of_an_earlier_release_does_not_cost_the_quorum() {
+    let mut cluster = Cluster::start(1);
+    let added = add_member(&mut cluster);
+    assert_joins_only_after_upgrade(&mut cluster, added);
+}
+
+#[test]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+fn member_of_an_earlier_release_that_needs_a_snapshot_is_reported() {
+    let mut cluster = Cluster::start_with(1, &["--snapshot-count=100", "--snapshot-catchup-entries=1"]);
+    (0..1_300).for_each(|_| write_key(&cluster.members[0]));
+    let added = add_member(&mut cluster);
+    cluster.members[added].launch.program = earlier_release();
+    cluster.members[added].begin();
+
+    wait_for_any_log(&cluster, "a snapshot is coming");
+    wait_for_any_log(&cluster, "it cannot join until it is upgraded");
+    cluster.members[added].kill();
+    assert!(!cluster.members[added].log().contains("ready to serve"));
+
+    cluster.members[added].launch.program = Launch::program_under_test();
+    cluster.members[added].restart();
+    assert!(has_key(&cluster.members[added]));
+}

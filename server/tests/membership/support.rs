@@ -1,0 +1,56 @@
+//! Helpers that start members and call them over JSON.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tenure_harness::{Cluster, Server, eventually, post};
+
+pub const BOUND: Duration = Duration::from_secs(60);
+pub const WAITING: &str = "is waiting for a quorum";
+
+/// Starts these members together and waits until they serve.
+pub fn start(cluster: &mut Cluster, members: &[usize]) {
+    members.iter().for_each(|member| cluster.members[*member].begin());
+    members.iter().for_each(|member| cluster.members[*member].wait_until_ready());
+}
+
+pub fn wait_for_log(member: &Server, text: &str) {
+    eventually(text, BOUND, || member.latest_log().contains(text).then_some(()));
+}
+
+pub fn wait_for_any_log(cluster: &Cluster, text: &str) {
+    eventually(text, BOUND, || cluster.members.iter().find(|member| member.log().contains(text)));
+}
+
+pub fn wait_for_level(cluster: &Cluster, level: u32) {
+    wait_for_any_log(cluster, &format!(r#"can no longer join it","level":{level}"#));
+}
+
+/// Returns the response to a request, which is retried while the cluster is unavailable.
+pub fn call(member: &Server, path: &str, request: &Value) -> Value {
+    eventually(path, BOUND, || {
+        let (head, body) = post(member.launch.client_port, path, &request.to_string());
+        if head.starts_with("HTTP/1.1 503") {
+            return None;
+        }
+        assert!(head.starts_with("HTTP/1.1 200"), "{path}: {body}");
+        Some(serde_json::from_str(&body).unwrap())
+    })
+}
+
+/// Adds a member through member 0, without starting it.
+pub fn add_member(cluster: &mut Cluster) -> usize {
+    let present: Vec<usize> = (0..cluster.members.len()).collect();
+    let added = cluster.newcomer(&present, &[]);
+    let request = json!({"peerURLs": [cluster.members[added].launch.peer_url()]});
+    call(&cluster.members[0], "/v3/cluster/member/add", &request);
+    added
+}
+
+pub fn write_key(member: &Server) {
+    call(member, "/v3/kv/put", &json!({"key": "a2V5"}));
+}
+
+pub fn has_key(member: &Server) -> bool {
+    call(member, "/v3/kv/range", &json!({"key": "a2V5"}))["count"] == "1"
+}
