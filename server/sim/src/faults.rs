@@ -5,8 +5,8 @@ use std::fmt;
 
 use tenured::ids::Dice;
 
-use crate::member::{DISK_MS, Death, Member, member_id};
-use crate::network::Network;
+use crate::member::{DISK_MS, Death, HUNG, Member, member_id};
+use crate::network::{Block, Network};
 
 /// A single fault.
 #[derive(Clone, Debug)]
@@ -52,6 +52,12 @@ pub enum Fault {
         to: usize,
         ms: u64,
     },
+    /// Keeps all others from connecting to a member, whose own connections work.
+    ClosePort {
+        member: usize,
+        block: Block,
+        ms: u64,
+    },
     Delay {
         from: usize,
         to: usize,
@@ -89,6 +95,7 @@ pub struct Faults {
 
 enum Wound {
     Cut { from: usize, to: usize },
+    Blocked { from: usize, to: usize },
     Delayed { from: usize, to: usize },
     SlowDisk { member: usize },
 }
@@ -156,7 +163,7 @@ impl Faults {
         let other = (member + 1 + self.dice.below(count.max(2) - 1) as usize) % members.len();
         let ms = 200 + self.dice.below(3_500);
         let alone = members.len() == 1;
-        match self.dice.below(if alone { 7 } else { 19 }) {
+        match self.dice.below(if alone { 7 } else { 21 }) {
             0 | 1 => Fault::Die {
                 member,
                 death: Death::PowerCut { seed: self.dice.number() },
@@ -184,6 +191,8 @@ impl Faults {
                 let down_ms = (0..majority).map(|_| 50 + self.dice.below(2_000)).collect();
                 Fault::KillMajority { members, down_ms }
             }
+            19 => Fault::SlowDisk { member, most_ms: HUNG, ms },
+            20 => Fault::ClosePort { member, block: Block::ALL[self.dice.below(3) as usize], ms },
             _ => Fault::PassOn { times: 2 + self.dice.below(6), pause_ms: 5 + self.dice.below(200) },
         }
     }
@@ -236,6 +245,12 @@ impl Faults {
                 network.delay(*from, *to, *delay_ms);
                 self.wounds.push((now_ms + ms, Wound::Delayed { from: *from, to: *to }));
             }
+            Fault::ClosePort { member, block, ms } => {
+                for from in 0..members.len() {
+                    network.block(from, *member, Some(*block));
+                    self.wounds.push((now_ms + ms, Wound::Blocked { from, to: *member }));
+                }
+            }
             Fault::Reset { one, other } => network.reset(*one, *other),
             Fault::SlowDisk { member, most_ms, ms } => {
                 members[*member].slow_disk(*most_ms);
@@ -270,6 +285,7 @@ impl Faults {
         for (_, wound) in self.wounds.extract_if(.., |(until_ms, _)| *until_ms <= now_ms) {
             match wound {
                 Wound::Cut { from, to } => network.cut(from, to, false),
+                Wound::Blocked { from, to } => network.block(from, to, None),
                 Wound::Delayed { from, to } => network.delay(from, to, (0, 2)),
                 Wound::SlowDisk { member } => members[member].slow_disk(DISK_MS),
             }

@@ -19,6 +19,8 @@ mod distance;
 mod errand;
 mod faults;
 mod former_leader;
+#[cfg(test)]
+mod gray_failures;
 mod invariants;
 mod journal;
 mod member;

@@ -36,6 +36,8 @@ const SNAPSHOT_ENTRIES: u64 = 150;
 const KEPT_ENTRIES: u64 = 40;
 /// Maximum time that a healthy disk takes for a batch, in milliseconds.
 pub const DISK_MS: u64 = 3;
+/// Latency of a disk that completes no write until its latency is changed.
+pub const HUNG: u64 = u64::MAX;
 
 const PLAIN: Schemes = Schemes { plain: true, tls: false };
 
@@ -67,7 +69,7 @@ pub struct Member {
     pub index: usize,
     charter: Charter,
     pub disk: FakeDisk,
-    memory: Memory,
+    pub memory: Memory,
     station: Station,
     network: Network,
     /// Rate of the member's clock, in millionths of the simulated time.
@@ -370,9 +372,14 @@ fn desk(node: &Node) -> Desk {
 /// latency. In a server, the log's own thread does this.
 async fn turn_disk(wal: Wal, most_ms: Arc<AtomicU64>, mut dice: Dice) {
     loop {
-        let took_ms = dice.below(most_ms.load(Ordering::Relaxed) + 1);
+        let took_ms = match most_ms.load(Ordering::Relaxed) {
+            HUNG => DISK_MS,
+            most_ms => dice.below(most_ms + 1),
+        };
         tokio::time::sleep(Duration::from_millis(took_ms)).await;
-        wal.work();
+        if most_ms.load(Ordering::Relaxed) != HUNG {
+            wal.work();
+        }
     }
 }
 

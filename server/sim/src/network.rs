@@ -5,6 +5,8 @@
 //! As with TCP, no bytes are lost within a connection. Those held back by a cut link arrive once it
 //! is repaired, unless a reset comes first.
 
+mod socket;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
@@ -13,14 +15,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_data::urls::Url;
 use tenured::ids::Dice;
 use tenured::transport::net::{Net, PeerListener, PeerStream};
 use tenured::transport::tls::Schemes;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum number of unread bytes in one direction of a connection, before its writer waits.
 const WINDOW: usize = 1 << 20;
@@ -59,13 +60,26 @@ struct Doorway {
 struct Link {
     cut: bool,
     delay_ms: (u64, u64),
+    block: Option<Block>,
+}
+
+/// A failure of the connections that one member opens to another. Those that the other opens work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Block {
+    Drop,
+    Reject,
+    UnknownName,
+}
+
+impl Block {
+    pub const ALL: [Block; 3] = [Block::Drop, Block::Reject, Block::UnknownName];
 }
 
 /// One direction of a connection.
 struct Pipe {
     from: usize,
     to: usize,
-    /// Id of the opposite direction.
+    /// Id of the opposite direction. The direction away from the caller has the lower id.
     twin: u64,
     under_way: VecDeque<(u64, Parcel)>,
     arrived: VecDeque<Bytes>,
@@ -94,7 +108,7 @@ struct Dial {
     waker: Option<Waker>,
 }
 
-const CALM: Link = Link { cut: false, delay_ms: (0, 2) };
+const CALM: Link = Link { cut: false, delay_ms: (0, 2), block: None };
 
 impl Network {
     pub fn new(hosts: usize, dice: Dice) -> Network {
@@ -167,6 +181,19 @@ impl Network {
         self.web.lock().links[from][to].cut = cut;
     }
 
+    /// Blocks or allows the connections that `from` opens, including those that exist.
+    pub fn block(&self, from: usize, to: usize, block: Option<Block>) {
+        let mut web = self.web.lock();
+        web.links[from][to].block = block;
+
+        let resets = block.is_some_and(|block| block != Block::Drop);
+        for (id, pipe) in &mut web.pipes {
+            if resets && (pipe.from, pipe.to) == (from, to) && *id < pipe.twin {
+                pipe.under_way.push_front((0, Parcel::Reset));
+            }
+        }
+    }
+
     pub fn delay(&self, from: usize, to: usize, delay_ms: (u64, u64)) {
         self.web.lock().links[from][to].delay_ms = delay_ms;
     }
@@ -210,14 +237,19 @@ impl Web {
     /// be up.
     fn answer_dials(&mut self, network: &Network, wakers: &mut Vec<Waker>) {
         let ready = |web: &Web, dial: &Dial| {
-            let whole = !web.links[dial.from][dial.to].cut && !web.links[dial.to][dial.from].cut;
+            let whole = !web.links[dial.from][dial.to].cut
+                && !web.links[dial.to][dial.from].cut
+                && web.links[dial.from][dial.to].block != Some(Block::Drop);
             dial.outcome.is_none() && dial.due_ms <= web.now_ms && whole && web.hosts[dial.to].up
         };
         let due: Vec<u64> =
             self.dials.iter().filter(|(_, dial)| ready(self, dial)).map(|(id, _)| *id).collect();
         for id in due {
             let (from, to) = (self.dials[&id].from, self.dials[&id].to);
-            let outcome = if self.hosts[to].door.is_some() {
+            let block = self.links[from][to].block;
+            let outcome = if block == Some(Block::UnknownName) {
+                Err(io::ErrorKind::NotFound.into())
+            } else if block.is_none() && self.hosts[to].door.is_some() {
                 let (caller, callee) = self.connect(network, from, to);
                 if let Some(door) = &mut self.hosts[to].door {
                     door.callers.push_back(callee);
@@ -244,8 +276,10 @@ impl Web {
 
     fn deliver(&mut self, wakers: &mut Vec<Waker>) {
         let (mut resets, mut reset_twins) = (Vec::new(), Vec::new());
-        for pipe in self.pipes.values_mut() {
-            if self.links[pipe.from][pipe.to].cut || !self.hosts[pipe.to].up {
+        for (id, pipe) in &mut self.pipes {
+            let link = self.links[pipe.from][pipe.to];
+            let dropped = link.block == Some(Block::Drop) && *id < pipe.twin;
+            if link.cut || dropped || !self.hosts[pipe.to].up {
                 continue;
             }
             while pipe.under_way.front().is_some_and(|(due_ms, _)| *due_ms <= self.now_ms) {
@@ -423,75 +457,4 @@ struct Socket {
     network: Network,
     reads: u64,
     writes: u64,
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let mut web = self.network.web.lock();
-        let Some(pipe) = web.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(())) };
-        if pipe.reset {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
-        }
-        let Some(first) = pipe.arrived.front_mut() else {
-            if pipe.ended {
-                return Poll::Ready(Ok(()));
-            }
-            pipe.reader = Some(context.waker().clone());
-            return Poll::Pending;
-        };
-        let count = first.len().min(buffer.remaining());
-        buffer.put_slice(&first[..count]);
-        first.advance(count);
-        if first.is_empty() {
-            pipe.arrived.pop_front();
-        }
-        pipe.held -= count;
-        let waker = pipe.writer.take();
-        drop(web);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut web = self.network.web.lock();
-        let Some(pipe) = web.pipes.get_mut(&self.writes) else {
-            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        };
-        if pipe.reset {
-            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        }
-        if pipe.held >= WINDOW {
-            pipe.writer = Some(context.waker().clone());
-            return Poll::Pending;
-        }
-        let count = bytes.len().min(WINDOW - pipe.held);
-        pipe.held += count;
-        web.send(self.writes, Parcel::Bytes(Bytes::copy_from_slice(&bytes[..count])));
-        Poll::Ready(Ok(count))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.web.lock().send(self.writes, Parcel::End);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl Drop for Socket {
-    fn drop(&mut self) {
-        let mut web = self.network.web.lock();
-        web.end_writing(self.writes);
-        web.end_reading(self.reads);
-    }
 }

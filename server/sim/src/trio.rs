@@ -40,10 +40,10 @@ pub struct Seen {
 }
 
 pub struct Trio {
-    now_ms: u64,
+    pub now_ms: u64,
     pub dice: Dice,
     pub network: Network,
-    members: Vec<Member>,
+    pub members: Vec<Member>,
     seen: Arc<Mutex<Seen>>,
 }
 
@@ -124,7 +124,7 @@ impl Trio {
         }
     }
 
-    fn power_on(&mut self, index: usize) {
+    pub fn power_on(&mut self, index: usize) {
         let dice = Dice::seeded(self.dice.number());
         self.members[index].start(self.now_ms, dice);
     }
@@ -141,7 +141,7 @@ impl Trio {
     }
 
     /// Starts a client for a member. It runs until that member ends.
-    fn employ(&self, index: usize) -> Result<(), String> {
+    pub fn employ(&self, index: usize) -> Result<(), String> {
         self.spawn(index, |desk| work(desk, index, self.seen.clone()))
     }
 

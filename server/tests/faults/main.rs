@@ -13,6 +13,7 @@ mod check;
 mod chronicle;
 mod cluster;
 mod fault;
+mod health;
 mod history;
 mod honest;
 mod load;

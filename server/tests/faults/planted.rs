@@ -16,11 +16,13 @@ use crate::{ONE_AT_A_TIME, tell};
 const ATTEMPTS: u64 = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a second build of the server, with planted bugs"]
 async fn a_planted_acknowledgement_before_the_disk_is_found() {
     must_be_found("AcknowledgeEarly", 1, &[Fault::KillAll, Fault::KillAll], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a second build of the server, with planted bugs"]
 async fn a_planted_loss_of_events_is_found() {
     must_be_found("DropEvents", 1, &[], &[Law::Watch]).await;
 }
@@ -38,11 +40,13 @@ async fn a_planted_renewal_without_proof_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a second build of the server, with planted bugs"]
 async fn a_planted_repetition_of_proposals_is_found() {
     must_be_found("ApplyTwice", 3, &[], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a second build of the server, with planted bugs"]
 async fn repeated_proposals_do_no_harm() {
     let _alone = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
