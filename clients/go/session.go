@@ -210,7 +210,7 @@ func (s *Session) beat() error {
 	s.lock.Unlock()
 
 	sent := now()
-	out, err := s.sendBeat(tracks)
+	out, err := s.sendBeat(tracks, floor)
 	if refused, ok := errors.AsType[*RefusedError](err); ok {
 		s.lock.Lock()
 		s.refusal = refused.Text
@@ -230,7 +230,7 @@ func (s *Session) beat() error {
 	return nil
 }
 
-func (s *Session) sendBeat(report bool) (*wire.BeatResponse, error) {
+func (s *Session) sendBeat(report bool, floor int64) (*wire.BeatResponse, error) {
 	if s.isLease {
 		// On the wire, a stream with one request and one response is a unary call.
 		in, out := &etcd.LeaseKeepAliveRequest{ID: s.id}, &etcd.LeaseKeepAliveResponse{}
@@ -238,7 +238,8 @@ func (s *Session) sendBeat(report bool) (*wire.BeatResponse, error) {
 		return &wire.BeatResponse{Beats: []*wire.Beat{{Ttl: out.GetTTL()}}}, err
 	}
 
-	in, out := &wire.BeatRequest{Sessions: []int64{s.id}, Report: report}, &wire.BeatResponse{}
+	in := &wire.BeatRequest{Sessions: []int64{s.id}, Report: report, KnownRevision: max(floor, 1)}
+	out := &wire.BeatResponse{}
 	return out, s.client.try(s.life, call{method: "/tenure.v1.Sessions/Beat", in: in, out: out}, s.Remaining())
 }
 

@@ -103,7 +103,7 @@ async fn attempt(life: &Life) -> Result<(), Error> {
     let known_revision = life.ledger.lock().newest_revision;
     let sent = Moment::now();
     let bound = life.deadline().stop_at().since(sent);
-    let response = life.client.once(bound, |channel| beat(life, channel)).await;
+    let response = life.client.once(bound, |channel| beat(life, known_revision, channel)).await;
     let (_, mut response) = response.map_err(|fault| fault.into_error("renewal"))?;
 
     let beat = response.beats.pop().ok_or_else(|| Error::refused("the renewal's response is empty"))?;
@@ -124,9 +124,11 @@ async fn attempt(life: &Life) -> Result<(), Error> {
     })
 }
 
-async fn beat(life: &Life, channel: Channel) -> Result<Response<BeatResponse>, Status> {
+async fn beat(life: &Life, known_revision: i64, channel: Channel) -> Result<Response<BeatResponse>, Status> {
     if !life.is_plain_lease {
-        return sessions(channel).beat(BeatRequest { sessions: vec![life.id], report: true }).await;
+        let request =
+            BeatRequest { sessions: vec![life.id], report: true, known_revision: known_revision.max(1) };
+        return sessions(channel).beat(request).await;
     }
 
     let ttl = lease::keep_alive(channel, Request::new(life.id)).await?.into_inner().unwrap_or(0);

@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use prost::Message;
-use tenure_disk::store::Store;
+use tenure_disk::store::{Prepared, Store};
 use tenure_proto::internal::{self, Command, Membership, Node};
 use tenure_state::{
-    Admission, Effect, Fatal, Machine, Member, Place, Position, ProposalId, Records, Refusal, Response,
-    Revision, Write,
+    Admission, AdmissionUndo, Applied, Commit, DeferredReads, Effect, Effort, Execution, Fatal, Finished,
+    Lease, Machine, Member, Place, Position, ProposalId, Records, Refusal, Response, Revision, Write,
 };
 
 /// Entries that are applied together. The store gets all their writes at once.
@@ -16,25 +16,23 @@ pub struct Batch<'a> {
     pending: PendingWrites<'a>,
     /// Members of which a proposal was admitted. Their lists of seen proposals must be written.
     proposers: Vec<u64>,
+    last_admission: Option<AdmissionUndo>,
 }
 
 /// Result of one command.
 #[derive(Debug)]
 pub struct Outcome {
     pub answer: Result<Response, Refusal>,
+    pub revision: Revision,
     pub effects: Vec<Effect>,
+    pub deferred: DeferredReads,
 }
 
 impl<'a> Batch<'a> {
     /// Begins a batch of about `entries` entries.
     pub fn new(machine: &'a mut Machine, store: &'a Store, entries: usize) -> Batch<'a> {
         let pending = PendingWrites::new(store, machine.revision(), entries);
-        Batch { machine, pending, proposers: Vec::new() }
-    }
-
-    /// Returns the revision after the entries applied so far.
-    pub fn revision(&self) -> Revision {
-        self.machine.revision()
+        Batch { machine, pending, proposers: Vec::new(), last_admission: None }
     }
 
     /// Returns whether the proposal may be applied, and counts it as seen. The caller applies only
@@ -43,13 +41,43 @@ impl<'a> Batch<'a> {
         if !self.proposers.contains(&id.member) {
             self.proposers.push(id.member);
         }
+        self.last_admission = Some(self.machine.before_admission(id.member));
         self.machine.admit(id)
     }
 
-    pub fn apply(&mut self, at: Position, command: &Command) -> Result<Outcome, Fatal> {
-        let applied = self.machine.apply(at, command, &self.pending)?;
-        self.pending.take(applied.writes);
-        Ok(Outcome { answer: applied.answer, effects: applied.effects })
+    /// Takes back the last admission, because its command does not finish in this batch. Otherwise
+    /// a member that restarts from this batch would skip the command as a duplicate.
+    pub fn undo_admission(&mut self) {
+        if let Some(undo) = self.last_admission.take() {
+            self.machine.undo_admission(undo);
+        }
+    }
+
+    /// Applies a command in one call, however long that takes.
+    pub fn apply(&mut self, at: Position, command: &Command) -> Result<(), Fatal> {
+        let mut execution = Execution::new(at, command.clone());
+        while !self.step(&mut execution, &mut { Effort::STEP })? {}
+        self.finish(execution);
+        Ok(())
+    }
+
+    /// See [`Execution::step`].
+    pub fn step(&mut self, execution: &mut Execution, effort: &mut Effort) -> Result<bool, Fatal> {
+        execution.step(self.machine, &self.pending, effort)
+    }
+
+    /// Adds a command whose last step has run.
+    pub fn finish(&mut self, execution: Execution) -> Outcome {
+        let (outcome, writes, commit) = finish(execution);
+        self.machine.commit(commit);
+        self.pending.take(writes);
+        outcome
+    }
+
+    /// Returns the outcome of an entry that is not a command.
+    pub fn no_command(&self, effects: Vec<Effect>) -> Outcome {
+        let revision = self.machine.revision();
+        Outcome { answer: Ok(Response::None), revision, effects, deferred: DeferredReads::default() }
     }
 
     pub fn set_members(&mut self, membership: &Membership) {
@@ -59,12 +87,54 @@ impl<'a> Batch<'a> {
     /// Passes all writes to the store. `applied` has the position after the last entry; this
     /// function adds the revisions.
     pub fn write(mut self, applied: internal::Applied) -> Result<(), Fatal> {
-        let seen = self.proposers.into_iter().filter_map(|member| self.machine.write_proposals(member));
-        self.pending.take(seen.collect());
-        let (revision, compacted) = (self.machine.revision().0, self.machine.compacted().0);
-        let applied = internal::Applied { revision, compacted, installed: false, ..applied };
-        self.pending.store.write(self.pending.writes, applied.encode_to_vec().into())
+        let applied = self.conclude(applied);
+        self.pending.store.write(self.pending.writes, applied)
     }
+
+    /// Commits and writes a large command as the batch's only entry. Also returns the leases that it
+    /// removed, which take long to drop.
+    pub fn write_assembled(
+        mut self,
+        assembled: Assembled,
+        applied: internal::Applied,
+    ) -> Result<(Outcome, Vec<Lease>), Fatal> {
+        let removed_leases = self.machine.commit(assembled.commit);
+        let applied = self.conclude(applied);
+
+        self.pending.store.write_prepared(assembled.writes, self.pending.writes, applied)?;
+        Ok((assembled.outcome, removed_leases))
+    }
+
+    /// Adds the writes for the admitted proposals, and returns the encoded position.
+    fn conclude(&mut self, applied: internal::Applied) -> Bytes {
+        let seen = self.proposers.iter().filter_map(|member| self.machine.write_proposals(*member));
+        self.pending.take(seen.collect());
+
+        let revision = self.machine.revision().0;
+        let compacted = self.machine.compacted().0;
+        internal::Applied { revision, compacted, installed: false, ..applied }.encode_to_vec().into()
+    }
+}
+
+/// A large command, ready to be committed in a bounded time.
+pub struct Assembled {
+    outcome: Outcome,
+    writes: Prepared,
+    commit: Commit,
+}
+
+impl Assembled {
+    /// Finishes a command whose last step has run. This takes long, and needs no lock.
+    pub fn new(execution: Execution) -> Assembled {
+        let (outcome, writes, commit) = finish(execution);
+        Assembled { outcome, writes: Prepared::new(writes), commit }
+    }
+}
+
+fn finish(execution: Execution) -> (Outcome, Vec<Write>, Commit) {
+    let Finished { applied, deferred, commit } = execution.finish();
+    let Applied { answer, revision, effects, writes } = applied;
+    (Outcome { answer, revision, effects, deferred }, writes, commit)
 }
 
 /// Returns the members as the machine lists them. A member that is to become a voter counts as one.

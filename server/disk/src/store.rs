@@ -74,6 +74,7 @@ use bytes::Bytes;
 use tenure_state::{Fatal, Place, Records, Write};
 
 pub use self::ahead::ReadAhead;
+pub use self::batch::Prepared;
 pub use self::install::{InstallError, Installer, Sealed};
 pub use self::memory::Memory;
 pub use self::open_error::OpenError;
@@ -129,6 +130,14 @@ impl Store {
     /// The store has failed. Nothing was written.
     pub fn write(&self, writes: Vec<Write>, applied: Bytes) -> Result<(), Fatal> {
         self.shared().write(Batch::new(writes, applied))?;
+        self.thread.work();
+        Ok(())
+    }
+
+    /// Like [`Store::write`], for many writes that were sorted on another thread and a few later
+    /// writes of the other state.
+    pub fn write_prepared(&self, prepared: Prepared, meta: Vec<Write>, applied: Bytes) -> Result<(), Fatal> {
+        self.shared().write(prepared.complete(meta, applied))?;
         self.thread.work();
         Ok(())
     }

@@ -29,6 +29,7 @@ pub async fn run(desk: &Desk, ask: Ask) -> Told {
         Err(Error::Fatal(fatal)) => Told::Unknown(fatal.0),
         Err(
             no @ (Error::TooLarge
+            | Error::Budget(_)
             | Error::Membership(_)
             | Error::NotLeader
             | Error::BadTransferee

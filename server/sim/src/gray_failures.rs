@@ -1,6 +1,8 @@
 //! Tests failures that leave a member running, with the server's default flags. All times are
 //! simulated.
 
+mod slow_apply;
+
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 

@@ -109,6 +109,8 @@ pub struct Desk {
     pub writer: Writer,
     pub reader: Reader,
     pub leases: Leases,
+    #[cfg(test)]
+    pub store: tenured::node::LocalStore,
     pub watches: Watches,
     pub consensus: Consensus,
 }
@@ -363,6 +365,8 @@ fn desk(node: &Node) -> Desk {
         writer: node.writer.clone(),
         reader: node.reader.clone(),
         leases: node.leases.clone(),
+        #[cfg(test)]
+        store: node.here(),
         watches: node.watches.clone(),
         consensus: node.consensus.clone(),
     }

@@ -2,8 +2,8 @@
 
 use std::pin::Pin;
 
-use futures::Stream;
 use futures::future::Either;
+use futures::{FutureExt, Stream};
 use tenure_grpc::etcdserverpb::kv_server::Kv;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::*;
@@ -14,8 +14,9 @@ use tonic::{Code, Request, Response, Status};
 
 use super::header::Headers;
 use super::{caller, identity, reply, reserved, status};
-use crate::budget::Budget;
-use crate::node::{Permits, Quota, Reader, Sweeper, Writer};
+use crate::budget::{Budget, Reservation};
+use crate::bulk;
+use crate::node::{Error, Permits, Quota, Read, Reader, Sweeper, Writer, Written};
 
 pub struct KvService {
     pub headers: Headers,
@@ -38,20 +39,48 @@ impl KvService {
         author: Author,
         operation: Operation,
         guards: Vec<Compare>,
-    ) -> impl Future<Output = Result<(Outcome, ResponseHeader), Status>> + Send {
-        let operation = Some(operation);
-        let command = Command { author: Some(author), guards, operation, ..Command::default() };
-        let written = if self.permits.is_by_stranger(&command) {
-            Either::Left(Box::pin(async move {
-                self.permits.proposal(&command).await?;
-                self.writer.write(command).await
-            }))
+    ) -> impl Future<Output = Result<Read<Outcome>, Status>> + Send {
+        let may_read = matches!(operation, Operation::Txn(_) | Operation::DeleteRange(_));
+        let command =
+            Command { author: Some(author), guards, operation: Some(operation), ..Command::default() };
+        if may_read || self.permits.is_by_stranger(&command) {
+            return Either::Left(Box::pin(self.check_and_write(command)));
+        }
+
+        Either::Right(self.writer.write(command).map(|written| {
+            let Written { response, revision, .. } = written.map_err(status::of)?;
+            Ok(Read { response, revision, reservation: Reservation::default() })
+        }))
+    }
+
+    async fn check_and_write(&self, command: Command) -> Result<Read<Outcome>, Status> {
+        self.permits.proposal(&command).await.map_err(status::of)?;
+        self.reader.check_response_size(&self.budget, &command).await.map_err(status::of)?;
+
+        let written = self.writer.write(command).await.map_err(status::of)?;
+        let revision = written.revision;
+        self.reader.complete(Some(&self.budget), written).await.map_err(|error| match error {
+            // Not `Unavailable`, after which clients may repeat the write.
+            Error::Budget(refused) => Status::unknown(format!(
+                "tenure: the write was applied at revision {revision}, but {refused}"
+            )),
+            error => status::of(error),
+        })
+    }
+
+    async fn read(&self, author: &Author, request: &RangeRequest) -> Result<Read<RangeResponse>, Status> {
+        let read = self.reader.range_within(Some(&self.budget), Some(author), request).await;
+        let mut read = read.map_err(status::of)?;
+        read.response.header = self.header(read.revision);
+        Ok(read)
+    }
+
+    /// Returns the response to a write. What apply has read for it is charged now.
+    fn reply<M: reply::Divisible>(&self, message: M, reservation: Reservation) -> Response<M> {
+        if reservation.is_counted() {
+            reply::unary(message, reservation)
         } else {
-            Either::Right(self.writer.write(command))
-        };
-        async move {
-            let written = written.await.map_err(status::of)?;
-            Ok((written.response, self.headers.at(written.revision)))
+            reply::charged(message, &self.budget)
         }
     }
 
@@ -66,9 +95,12 @@ fn mismatched(outcome: &Outcome) -> Status {
     Status::internal(format!("tenure: the cluster answered another question: {outcome:?}"))
 }
 
-/// Returns the approximate memory of a response in bytes.
-fn memory(response: &RangeResponse) -> usize {
-    response.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 150).sum()
+/// Changes the shape of a response, on a blocking thread if it is large.
+async fn rearrange<T: Send + 'static>(
+    reservation: &Reservation,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    if reservation.is_counted() { bulk::run(work).await.map_err(|_| status::stopped()) } else { Ok(work()) }
 }
 
 #[tonic::async_trait]
@@ -79,9 +111,8 @@ impl Kv for KvService {
         admit(&metadata, &self.headers)?;
         let author = identity::author_in(&extensions)?;
         check::range(&request).map_err(|refusal| status::refused(&refusal))?;
-        let (mut response, revision) = self.reader.range(Some(author), &request).await.map_err(status::of)?;
-        response.header = self.header(revision);
-        let reservation = self.budget.reserve(memory(&response)).await?;
+
+        let Read { response, reservation, .. } = self.read(author, &request).await?;
         Ok(reply::unary(response, reservation))
     }
 
@@ -92,12 +123,11 @@ impl Kv for KvService {
         check::put(&request).map_err(|refusal| status::refused(&refusal))?;
         reserved::check(&request.key)?;
         self.quota.admit(request.key.len() + request.value.len()).await.map_err(status::of)?;
-        match self.write(author, Operation::Put(request), guards).await? {
-            (Outcome::Put(response), header) => {
-                Ok(reply::charged(PutResponse { header: Some(header), ..response }, &self.budget))
-            }
-            (other, _) => Err(mismatched(&other)),
-        }
+
+        let Read { response, revision, reservation } =
+            self.write(author, Operation::Put(request), guards).await?;
+        let Outcome::Put(response) = response else { return Err(mismatched(&response)) };
+        Ok(self.reply(PutResponse { header: self.header(revision), ..response }, reservation))
     }
 
     async fn delete_range(
@@ -112,16 +142,14 @@ impl Kv for KvService {
             None => Operation::DeleteRange(request),
             Some(parts) => Operation::Txn(reserved::all(parts)),
         };
-        match self.write(author, operation, guards).await? {
-            (Outcome::DeleteRange(response), header) => {
-                Ok(reply::charged(DeleteRangeResponse { header: Some(header), ..response }, &self.budget))
-            }
-            (Outcome::Txn(parts), header) => {
-                let response = reserved::sum(parts.responses);
-                Ok(reply::charged(DeleteRangeResponse { header: Some(header), ..response }, &self.budget))
-            }
-            (other, _) => Err(mismatched(&other)),
-        }
+
+        let Read { response, revision, reservation } = self.write(author, operation, guards).await?;
+        let response = match response {
+            Outcome::DeleteRange(response) => response,
+            Outcome::Txn(parts) => rearrange(&reservation, || reserved::sum(parts.responses)).await?,
+            other => return Err(mismatched(&other)),
+        };
+        Ok(self.reply(DeleteRangeResponse { header: self.header(revision), ..response }, reservation))
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -130,25 +158,28 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::txn(&request, self.txn_operations_max).map_err(|refusal| status::refused(&refusal))?;
         if txn::is_read_only(&request) && guards.is_empty() {
-            let (mut response, revision) =
-                self.reader.txn(Some(&author), &request).await.map_err(status::of)?;
-            response.header = self.header(revision);
-            return Ok(reply::charged(response, &self.budget));
+            let read = self.reader.txn(Some(&self.budget), Some(&author), &request).await;
+            let Read { response, revision, reservation } = read.map_err(status::of)?;
+            return Ok(reply::unary(TxnResponse { header: self.header(revision), ..response }, reservation));
         }
+
         self.quota.admit(txn::put_bytes(&request)).await.map_err(status::of)?;
         let (operation, asked) = match reserved::spare(&request)? {
             None => (request, None),
             Some(spared) => (spared, Some(request)),
         };
-        match self.write(author, Operation::Txn(operation), guards).await? {
-            (Outcome::Txn(mut response), header) => {
-                if let Some(asked) = asked {
-                    reserved::restore_response(&asked, &mut response);
-                }
-                Ok(reply::charged(TxnResponse { header: Some(header), ..response }, &self.budget))
-            }
-            (other, _) => Err(mismatched(&other)),
+
+        let Read { response, revision, reservation } =
+            self.write(author, Operation::Txn(operation), guards).await?;
+        let Outcome::Txn(mut response) = response else { return Err(mismatched(&response)) };
+        if let Some(asked) = asked {
+            let restore = move || {
+                reserved::restore_response(&asked, &mut response);
+                response
+            };
+            response = rearrange(&reservation, restore).await?;
         }
+        Ok(self.reply(TxnResponse { header: self.header(revision), ..response }, reservation))
     }
 
     async fn compact(
@@ -159,11 +190,11 @@ impl Kv for KvService {
         let author = identity::author(&request)?;
         let request = request.into_inner();
         let (revision, physical) = (Revision(request.revision), request.physical);
-        let (_, header) = self.write(author, Operation::Compact(request), Vec::new()).await?;
+        let written = self.write(author, Operation::Compact(request), Vec::new()).await?;
         if physical {
             self.sweeper.swept(revision).await.map_err(status::of)?;
         }
-        Ok(Response::new(CompactionResponse { header: Some(header) }))
+        Ok(Response::new(CompactionResponse { header: self.header(written.revision) }))
     }
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
@@ -192,9 +223,8 @@ impl Kv for KvService {
             let text = "tenure: RangeStream sends keys in order and unfiltered; use Range to sort or filter";
             return Err(Status::new(Code::Unimplemented, text));
         }
-        let (mut whole, revision) = self.reader.range(Some(&author), &request).await.map_err(status::of)?;
-        whole.header = self.header(revision);
-        let reservation = self.budget.reserve(memory(&whole)).await?;
+
+        let Read { response: whole, reservation, .. } = self.read(&author, &request).await?;
         Ok(reply::split(whole, chunks, reservation))
     }
 }

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::header::Headers;
-use super::{caller, identity, status};
+use super::{caller, identity, reply, status};
+use crate::budget::Budget;
 use crate::node::{Error, Leases, Permits, Quota, Renewed, View};
 
 /// Maximum number of keepalives of one stream that share one proof of leadership.
@@ -25,6 +26,7 @@ pub struct LeaseService {
     pub leases: Leases,
     pub permits: Permits,
     pub quota: Quota,
+    pub budget: Budget,
     pub view: std::sync::Arc<View>,
     pub stopping: watch::Receiver<bool>,
 }
@@ -101,7 +103,7 @@ impl Lease for LeaseService {
             },
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
         };
-        Ok(Response::new(response))
+        Ok(reply::charged(response, &self.budget))
     }
 
     async fn lease_leases(
@@ -112,7 +114,10 @@ impl Lease for LeaseService {
         let author = identity::author(&request)?;
         let (ids, revision) = self.leases.list(Some(&author)).await.map_err(status::of)?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: Some(self.headers.at(revision)), leases }))
+        Ok(reply::charged(
+            LeaseLeasesResponse { header: Some(self.headers.at(revision)), leases },
+            &self.budget,
+        ))
     }
 }
 

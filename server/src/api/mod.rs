@@ -106,7 +106,7 @@ pub fn services(
 ) -> Services {
     let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learning());
     let kv = kv(headers.clone(), node, limits);
-    let lease = lease(headers.clone(), node, stopping);
+    let lease = lease(headers.clone(), node, limits.budget.clone(), stopping);
     let cluster = cluster::ClusterService {
         headers: headers.clone(),
         members: node.members.clone(),
@@ -180,9 +180,10 @@ fn kv(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {
     }
 }
 
-fn lease(headers: Headers, node: &Node, stopping: &Receiver<bool>) -> lease::LeaseService {
+fn lease(headers: Headers, node: &Node, budget: Budget, stopping: &Receiver<bool>) -> lease::LeaseService {
     lease::LeaseService {
         headers,
+        budget,
         leases: node.leases.clone(),
         permits: node.permits(),
         quota: node.quota.clone(),

@@ -100,7 +100,7 @@ impl Sessions for SessionService {
         let author = identity::author(&request)?;
         let (mut answer, slow) = self.renew(&author, request.get_ref()).await?;
         if !slow.is_empty() {
-            answer.beats.extend(self.renew_slowly(slow, request.get_ref().report).await?.beats);
+            answer.beats.extend(self.renew_slowly(slow, reporting(request.get_ref())).await?.beats);
         }
         Ok(Response::new(answer))
     }
@@ -290,34 +290,50 @@ impl SessionService {
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();
         let Renewed { known, slow } = self.here.renew(&request.sessions).await.map_err(reason::failed)?;
-        Ok((self.respond(header, known, request.report).await?, slow))
+        Ok((self.respond(header, known, reporting(request)).await?, slow))
     }
 
-    async fn renew_slowly(&self, sessions: Vec<LeaseId>, with_reports: bool) -> Result<BeatResponse, Status> {
+    async fn renew_slowly(
+        &self,
+        sessions: Vec<LeaseId>,
+        reporting: Reporting,
+    ) -> Result<BeatResponse, Status> {
         let header = self.header();
         let ttls = self.here.renew_patiently(&sessions).await.map_err(reason::failed)?;
-        self.respond(header, sessions.into_iter().zip(ttls).collect(), with_reports).await
+        self.respond(header, sessions.into_iter().zip(ttls).collect(), reporting).await
     }
 
     async fn respond(
         &self,
         header: Option<ResponseHeader>,
         renewed: Vec<(LeaseId, i64)>,
-        with_reports: bool,
+        reporting: Reporting,
     ) -> Result<BeatResponse, Status> {
-        let beats = stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, with_reports));
+        let mut reports = None;
+        if let Some(known_revision) = reporting.filter(|_| !renewed.is_empty()) {
+            let sessions: Vec<LeaseId> = renewed.iter().map(|(id, _)| *id).collect();
+            reports = Some(self.here.for_reports(&sessions, known_revision).await.map_err(reason::failed)?);
+        }
+
+        let beats = stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, reports.as_ref()));
         let beats = beats.buffered(REPORTS_AT_ONCE).try_collect().await.map_err(reason::failed)?;
         Ok(BeatResponse { header, beats, tracks_acquisitions: self.here.tracks_acquisitions() })
     }
 
     /// Describes a completed renewal. The report must be read after it: a revocation that the report
     /// misses then waits for the renewed TTL.
-    async fn describe_renewal(&self, session: i64, ttl: i64, with_report: bool) -> Result<Beat, Failure> {
-        if ttl > 0 && !with_report {
+    async fn describe_renewal(
+        &self,
+        session: i64,
+        ttl: i64,
+        reports: Option<&LocalStore>,
+    ) -> Result<Beat, Failure> {
+        if ttl > 0 && reports.is_none() {
             return Ok(Beat { session, ttl, ..Beat::default() });
         }
         if ttl > 0
-            && let Some(report) = acquisitions::report(&self.here, &Root::server(), session).await?
+            && let Some(store) = reports
+            && let Some(report) = acquisitions::report(store, &Root::server(), session).await?
         {
             return Ok(Beat { session, ttl, report: Some(report), ended: None });
         }
@@ -347,6 +363,13 @@ impl SessionService {
             ..GetSessionResponse::default()
         })
     }
+}
+
+/// The client's known revision, if it wants reports.
+type Reporting = Option<i64>;
+
+fn reporting(request: &BeatRequest) -> Reporting {
+    request.report.then_some(request.known_revision)
 }
 
 /// State of one keepalive stream.
@@ -385,8 +408,8 @@ impl KeepAlives {
         let (answer, slow) = self.service.renew(&self.author, beat).await?;
         if !slow.is_empty() {
             let service = self.service.clone();
-            let with_reports = beat.report;
-            self.slow.push(Box::pin(async move { service.renew_slowly(slow, with_reports).await }));
+            let reporting = reporting(beat);
+            self.slow.push(Box::pin(async move { service.renew_slowly(slow, reporting).await }));
         }
         Ok(answer)
     }

@@ -15,6 +15,7 @@ pub fn of(error: Error) -> Status {
         Error::Refused(refusal) => refused(&refusal),
         Error::Unavailable(unavailable) => unreachable_cluster(unavailable),
         Error::TooLarge => Status::new(Code::InvalidArgument, "etcdserver: request is too large"),
+        Error::Budget(refused) => refused.into(),
         Error::Membership(refused) => membership(refused),
         Error::NotLeader => Status::new(Code::FailedPrecondition, "etcdserver: not leader"),
         Error::BadTransferee => Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee"),

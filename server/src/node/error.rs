@@ -4,6 +4,7 @@
 use tenure_state::{AuthRefusal, Fatal, Refusal};
 
 use super::members::Refused;
+use crate::budget;
 use crate::raft::Unavailable;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -14,6 +15,8 @@ pub enum Error {
     Unavailable(Unavailable),
     /// The request is larger than `--max-request-bytes`; it was not proposed.
     TooLarge,
+    /// The response gets no memory.
+    Budget(budget::Refused),
     /// The current state of the cluster does not allow this membership change.
     Membership(Refused),
     /// Only the leader can do this, and this member does not lead.
@@ -41,6 +44,12 @@ impl From<AuthRefusal> for Error {
 impl From<Refused> for Error {
     fn from(refused: Refused) -> Error {
         Error::Membership(refused)
+    }
+}
+
+impl From<budget::Refused> for Error {
+    fn from(refused: budget::Refused) -> Error {
+        Error::Budget(refused)
     }
 }
 

@@ -23,6 +23,7 @@
 //! | incarnations    |                          | new incarnations               | the same, to all members  | one call a member | tries again |
 //! | clocks          |                          | the clock, members' clocks     | a log line for each wrong clock | one call a member |              |
 
+mod admission;
 mod audit;
 mod compactor;
 mod error;
@@ -49,6 +50,7 @@ mod writer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tenure_data::ids::MemberId;
 use tenure_data::{load, recovery::Recovery};
 use tenure_disk::store::Store;
@@ -69,7 +71,7 @@ use primitives::Handles;
 pub use primitives::{LocalStore, LocalWatch as Watched};
 pub use quota::{DatabaseSize, Quota};
 pub use read_index::ReadIndex;
-pub use reader::Reader;
+pub use reader::{Read, Reader};
 pub use sweeper::{Pace, Sweeper};
 pub use watches::{Next, WatchStream, Watches};
 pub use writer::{Limits, Writer, Written};
@@ -196,6 +198,10 @@ impl ApplyListener for ApplyListeners {
             }
             self.watches.follow(effect);
         }
+    }
+
+    fn room(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.watches.room())
     }
 
     fn restored(&self) {

@@ -35,6 +35,7 @@ use crate::raft::{Leadership, Unavailable, View};
 const OPERATIONS_MAX: usize = 128;
 /// Bytes that a lease counts against the quota, as in etcd.
 const LEASE_BYTES: usize = 64;
+const DELETED_KEYS_MAX: usize = 4_096;
 
 /// The store as seen from this member. Cheap to clone, because every waiting call keeps one.
 #[derive(Clone)]
@@ -42,6 +43,8 @@ pub struct LocalStore {
     pub(super) node: Arc<Handles>,
     /// `None` for the cluster itself.
     caller: Option<Arc<OnBehalf>>,
+    /// The state is recent enough for reports; see [`LocalStore::for_reports`].
+    pub(super) has_caught_up: bool,
 }
 
 /// The parts of the node that recipes need.
@@ -149,7 +152,7 @@ impl Primitives for LocalStore {
 impl LocalStore {
     /// Returns the store for what the cluster does by itself.
     pub(super) fn new(node: Arc<Handles>) -> LocalStore {
-        LocalStore { node, caller: None }
+        LocalStore { node, caller: None, has_caught_up: false }
     }
 
     /// Returns the store for a recipe that writes on behalf of a caller. Fails if the caller lacks
@@ -174,7 +177,7 @@ impl LocalStore {
         }
         self.node.permits.claims(author, &claims).await?;
         let caller = Some(Arc::new(OnBehalf { author: author.clone(), claims, owns_leases }));
-        Ok(Cow::Owned(LocalStore { node: self.node.clone(), caller }))
+        Ok(Cow::Owned(LocalStore { caller, ..self.of_cluster() }))
     }
 
     /// Returns the store for what the cluster does by itself, also after the caller has lost its
@@ -244,7 +247,8 @@ impl LocalStore {
     async fn transact(&self, request: TxnRequest, hurried: bool) -> Result<TxnResponse, Failure> {
         check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refused(&refusal))?;
         let (mut response, revision) = if txn::is_read_only(&request) {
-            self.node.reader.txn(None, &request).await.map_err(|error| self.read_failure(error))?
+            let read = self.node.reader.txn(None, None, &request).await;
+            read.map(|read| (read.response, read.revision)).map_err(|error| self.read_failure(error))?
         } else {
             let (author, claims) = match self.caller.as_deref() {
                 Some(OnBehalf { author, claims, .. }) => (Some(author.clone()), Some(claims.clone())),
@@ -258,6 +262,8 @@ impl LocalStore {
                 self.node.writer.write_deferrable(command).await
             };
             let written = written.map_err(|error| self.write_failure(error))?;
+            let written =
+                self.node.reader.complete(None, written).await.map_err(|error| self.write_failure(error))?;
             match written.response {
                 Response::Txn(response) => (response, written.revision),
                 other => return Err(mismatched(&other)),
@@ -268,11 +274,15 @@ impl LocalStore {
         Ok(response)
     }
 
-    /// Returns whether there are keys with this prefix in the state that this member has applied.
+    /// Returns false if no key has this prefix in the state that this member has applied. Gives up,
+    /// and returns true, after many deleted keys.
     pub(super) fn has_keys_below(&self, prefix: &[u8]) -> bool {
         let interval = Interval::new(prefix, &prefix_end(prefix));
         let machine = self.node.view.machine();
-        machine.index().range(&interval).any(|(_, history)| history.live().is_some())
+        let mut histories = machine.index().range(&interval).enumerate();
+        histories.any(|(walked, (_, history))| {
+            walked == DELETED_KEYS_MAX || history.at(machine.revision()).is_some()
+        })
     }
 
     /// Converts the error of a write. Without an answer its outcome is unknown, unless it was
@@ -293,6 +303,7 @@ impl LocalStore {
             Error::Refused(refusal) => self.refused(&refusal),
             Error::Unavailable(unavailable) => Failure::Unavailable(cause(unavailable).into()),
             Error::TooLarge => Failure::Invalid("the request is larger than --max-request-bytes".into()),
+            Error::Budget(_) => Failure::Unavailable(Cause::Overloaded.into()),
             Error::Fatal(_) => Failure::Unavailable(Cause::Stopping.into()),
             Error::NotLeader | Error::BadTransferee | Error::TransferFailed | Error::Membership(_) => {
                 Failure::Invalid(format!("the cluster answered another question: {error:?}"))

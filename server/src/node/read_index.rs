@@ -92,10 +92,24 @@ impl ReadIndex {
     /// Proves that this member itself leads, with a proof that starts after this call, and waits
     /// until all entries committed by then are applied here. Fails at once if it does not lead.
     pub async fn confirm_here(&self) -> Result<(), Unavailable> {
+        self.wait_applied(self.prove_here().await?).await
+    }
+
+    /// Does the same without waiting for apply. Returns the index that a read would have to wait for.
+    pub async fn prove_here(&self) -> Result<u64, Unavailable> {
         if self.is_proven_alone() && self.leadership.borrow().here {
-            return Ok(());
+            return Ok(0);
         }
-        let index = self.index_here().await?;
+        self.index_here().await
+    }
+
+    /// Returns the index of the last entry whose effects this member has followed.
+    pub fn applied(&self) -> u64 {
+        *self.applied.borrow()
+    }
+
+    /// Waits until this member has applied the log up to `index`.
+    pub async fn wait_applied(&self, index: u64) -> Result<(), Unavailable> {
         let mut applied = self.applied.clone();
         let reached = tokio::time::timeout(self.timeout, applied.wait_for(|at| *at >= index)).await;
         match reached {

@@ -1,6 +1,9 @@
 //! Reads of keys. Linearizable reads need a proof of leadership; serializable ones use this
-//! member's current state. A long range is read in steps at one revision, so that it does not block
-//! others. The caller's permission is checked at that revision too.
+//! member's current state. A small read completes under one hold of the machine's lock, where its
+//! revision and the caller's permission are decided. A larger one continues from there in steps.
+
+mod scans;
+mod writes;
 
 use std::sync::Arc;
 
@@ -8,18 +11,28 @@ use bytes::Bytes;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_proto::internal::Author;
 use tenure_proto::tenure::v1::{LastChange, LastChangesResponse};
-use tenure_state::{Interval, Records, Refusal, Revision, Scan, Step, changed_by, txn};
+use tenure_state::{Comparison, Effort, Fatal, Interval, Machine, Records, Revision, Scan, changed_by, txn};
 
 use super::error::Error;
 use super::read_index::ReadIndex;
+use crate::budget::{self, Budget, Reservation};
+use crate::bulk;
 use crate::planted::{self, Bug};
-use crate::raft::View;
+use crate::raft::{Unavailable, View};
+use scans::Scans;
 
-/// Maximum number of keys processed while the state's lock is held: well below a millisecond.
-const KEYS_AT_ONCE: usize = 512;
-/// Maximum number of restarts after a compaction has overtaken the read. A read of a revision that
-/// is already compacted fails at its start.
-const RESTARTS_MAX: usize = 8;
+/// Work that a read may do before it has to wait for a turn.
+const FIRST_STEP: Effort = Effort(Effort::STEP.0 / 4);
+/// Maximum number of keys in a response of [`Reader::last_changes`].
+const CHANGES_MAX: usize = 512;
+
+/// The result of a read.
+pub struct Read<T> {
+    pub response: T,
+    /// The store's revision when the read began.
+    pub revision: Revision,
+    pub reservation: Reservation,
+}
 
 #[derive(Clone)]
 pub struct Reader {
@@ -39,38 +52,103 @@ impl Reader {
         author: Option<&Author>,
         request: &RangeRequest,
     ) -> Result<(RangeResponse, Revision), Error> {
+        let read = self.range_within(None, author, request).await?;
+        Ok((read.response, read.revision))
+    }
+
+    /// Reads a range, after reserving its memory if there is a budget.
+    pub async fn range_within(
+        &self,
+        budget: Option<&Budget>,
+        author: Option<&Author>,
+        request: &RangeRequest,
+    ) -> Result<Read<RangeResponse>, Error> {
         if !request.serializable && !planted::is(Bug::ReadLocally) {
             self.read_index.confirm().await?;
         }
-        for _ in 0..RESTARTS_MAX {
-            if let Some(answer) = self.scan(author, request).await? {
-                return Ok(answer);
+
+        let (scans, revision) = {
+            let machine = self.view.machine();
+            machine.access(author)?.range(request)?;
+
+            let revision = machine.revision();
+            let mut scan = Scan::new(request, &machine)?;
+            if self.read_if_small(&machine, std::slice::from_mut(&mut scan), budget)? {
+                return Ok(Read { response: scan.finish(), revision, reservation: Reservation::default() });
             }
-        }
-        Err(Refusal::Compacted.into())
+            (Scans::new(self.view.clone(), self.view.retain_history(), vec![scan]), revision)
+        };
+
+        let (mut ranges, reservation) = Box::pin(scans.read(budget)).await?;
+        Ok(Read { response: ranges.pop().unwrap_or_default(), revision, reservation })
     }
 
     /// Runs a transaction for which [`txn::is_read_only`] holds. All its ranges are read at the
     /// revision at which its compares were evaluated.
     pub async fn txn(
         &self,
+        budget: Option<&Budget>,
         author: Option<&Author>,
         request: &TxnRequest,
-    ) -> Result<(TxnResponse, Revision), Error> {
+    ) -> Result<Read<TxnResponse>, Error> {
         if !txn::is_serializable(request) {
             self.read_index.confirm().await?;
         }
-        for _ in 0..RESTARTS_MAX {
-            let reads = {
-                let machine = self.view.machine();
-                machine.access(author)?.txn(request, machine.leases())?;
-                txn::Reads::new(&machine, request, self.view.store())??
-            };
-            if let Some(answer) = self.read(reads).await? {
-                return Ok(answer);
+
+        let (revision, history) = {
+            let machine = self.view.machine();
+            machine.access(author)?.txn(request, machine.leases())?;
+            (machine.revision(), self.view.retain_history())
+        };
+
+        let mut comparison = Comparison::at(revision);
+        let mut effort = FIRST_STEP;
+        let succeeded = loop {
+            let store = self.view.store();
+            let holds = comparison.step(
+                &request.compare,
+                self.view.machine_for(&history)?.index(),
+                store,
+                &mut effort,
+            )?;
+            match holds {
+                Some(holds) => break holds,
+                None => bulk::turn().await,
+            }
+            effort = Effort::STEP;
+        };
+
+        let mut scans = txn::scans(&*self.view.machine_for(&history)?, request, succeeded, revision)?;
+        let is_read = self.read_if_small(&*self.view.machine_for(&history)?, &mut scans, budget)?;
+        let (ranges, reservation) = if is_read {
+            (scans.into_iter().map(Scan::finish).collect(), Reservation::default())
+        } else {
+            Box::pin(Scans::new(self.view.clone(), history, scans).read(budget)).await?
+        };
+        Ok(Read { response: txn::response(succeeded, ranges, revision), revision, reservation })
+    }
+
+    /// Completes the scans if they need neither a turn nor a reservation. Returns whether it did.
+    fn read_if_small(
+        &self,
+        machine: &Machine,
+        scans: &mut [Scan],
+        budget: Option<&Budget>,
+    ) -> Result<bool, Fatal> {
+        let mut effort = FIRST_STEP;
+        if !scans.iter_mut().all(|scan| scan.select(machine.index(), &mut effort)) {
+            return Ok(false);
+        }
+        if budget.is_some() && scans.iter().map(Scan::bytes).sum::<usize>() > budget::FREE_BYTES {
+            return Ok(false);
+        }
+
+        for scan in scans {
+            if !scan.try_complete(machine.index(), self.view.store(), &mut effort)? {
+                return Ok(false);
             }
         }
-        Err(Refusal::Compacted.into())
+        Ok(true)
     }
 
     /// Returns the newest change of each key in a range, also if it deleted the key.
@@ -81,67 +159,38 @@ impl Reader {
     ) -> Result<(LastChangesResponse, Revision), Error> {
         self.read_index.confirm().await?;
         let keys_max = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
-        let keys_max = keys_max.map_or(KEYS_AT_ONCE, |limit| limit.min(KEYS_AT_ONCE));
+        let keys_max = keys_max.map_or(CHANGES_MAX, |limit| limit.min(CHANGES_MAX));
         let interval = Interval::new(&range.key, &range.range_end);
+
         let (mut newest, revision) = {
             let machine = self.view.machine();
             machine.access(Some(author))?.range(range)?;
-            let histories = machine.index().range(&interval).take(keys_max + 1);
-            let newest: Vec<_> =
-                histories.map(|(key, history)| (key.clone(), history.newest().clone())).collect();
-            (newest, machine.revision())
+
+            let revision = machine.revision();
+            let histories = machine.index().range(&interval);
+            let newest =
+                histories.filter_map(|(key, history)| Some((key.clone(), history.change_at(revision)?)));
+            (newest.take(keys_max + 1).collect::<Vec<_>>(), revision)
         };
         let more = newest.len() > keys_max;
         newest.truncate(keys_max);
-        let mut changes = Vec::with_capacity(newest.len());
-        for (key, newest) in newest {
-            let place = newest.place();
-            let record = match newest.record.get() {
-                Some(record) => Some(record.clone()),
-                None => self.view.store().record(place)?,
-            };
-            // A compaction may have removed the record since.
-            let Some(record) = record else { continue };
-            changes.push(LastChange {
-                key: Bytes::copy_from_slice(&key),
-                revision: place.main,
-                deleted: place.tombstone,
-                user: changed_by::user(&record)?,
-            });
-        }
+
+        let view = self.view.clone();
+        let changes = bulk::run(move || {
+            let mut changes = Vec::with_capacity(newest.len());
+            for (key, place) in newest {
+                // A compaction may have removed the record since.
+                let Some(record) = view.store().record(place)? else { continue };
+                changes.push(LastChange {
+                    key: Bytes::copy_from_slice(&key),
+                    revision: place.main,
+                    deleted: place.tombstone,
+                    user: changed_by::user(&record)?,
+                });
+            }
+            Ok::<_, Fatal>(changes)
+        });
+        let changes = changes.await.map_err(|_| Unavailable::Stopped)??;
         Ok((LastChangesResponse { header: None, changes, more }, revision))
-    }
-
-    /// Returns `None` if a compaction overtook the read.
-    async fn read(&self, mut reads: txn::Reads<'_>) -> Result<Option<(TxnResponse, Revision)>, Error> {
-        loop {
-            let step = reads.step(&self.view.machine(), self.view.store(), KEYS_AT_ONCE)?;
-            match step {
-                Step::Done => return Ok(Some((reads.finish(), reads.at()))),
-                Step::Overtaken => return Ok(None),
-                Step::More => tokio::task::yield_now().await,
-            }
-        }
-    }
-
-    /// Returns `None` if a compaction overtook the read.
-    async fn scan(
-        &self,
-        author: Option<&Author>,
-        request: &RangeRequest,
-    ) -> Result<Option<(RangeResponse, Revision)>, Error> {
-        let (mut scan, revision) = {
-            let machine = self.view.machine();
-            machine.access(author)?.range(request)?;
-            (Scan::new(request, &machine)?, machine.revision())
-        };
-        loop {
-            let step = scan.step(&self.view.machine(), self.view.store(), KEYS_AT_ONCE)?;
-            match step {
-                Step::Done => return Ok(Some((scan.finish(), revision))),
-                Step::Overtaken => return Ok(None),
-                Step::More => tokio::task::yield_now().await,
-            }
-        }
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::error::Error;
 use super::hash::{self, HistoryHash};
+use crate::bulk;
 use crate::raft::{Unavailable, View};
 
 /// Number of hashes of compacted history that are kept, as in etcd.
@@ -156,6 +157,8 @@ async fn compact(
 }
 
 async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> Result<(), Fatal> {
+    view.wait_for_long_reads().await;
+
     let mut after = None;
     loop {
         let (dropped, last) = view.sweep(floors, interval, after, pace.keys_at_once).await?;
@@ -164,7 +167,7 @@ async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> 
             return view.store().settled().await;
         }
         match dropped {
-            0 => tokio::task::yield_now().await,
+            0 => bulk::turn().await,
             _ => tokio::time::sleep(pace.rest).await,
         }
     }

@@ -1,19 +1,25 @@
 //! The node's support for tracked acquisitions: their feature level, the keys of a session for its
 //! report, and the timers of revocations whose member failed before it started them.
 
+use std::ops::Bound::{Included, Unbounded};
+use std::time::Duration;
+
 use bytes::Bytes;
 use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::acquisitions::LeaseKeys;
 use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Failure, Primitives, Root, session};
-use tenure_state::{LeaseId, level};
+use tenure_state::{LeaseId, Revision, level};
 
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
+use crate::raft::Unavailable;
 
 /// Number of keys that are read before other tasks get a turn.
 const KEYS_AT_ONCE: usize = 256;
+/// Time that a renewal's report waits for all of apply, before it settles for what it needs.
+const CATCH_UP_WAIT: Duration = Duration::from_millis(20);
 
 /// The reconciler's items are session ids, which are the second segment of the keys.
 pub const RECIPE: Recipe = Recipe {
@@ -52,6 +58,30 @@ impl LocalStore {
             level::TRACKED_ACQUISITIONS
         )))
     }
+
+    /// Returns a store for the reports of sessions that were just renewed. It is linearizable, unless
+    /// apply is behind and `known_revision` is not 0. Then it has reached that revision and every
+    /// revocation that concerns the sessions.
+    pub async fn for_reports(
+        &self,
+        sessions: &[LeaseId],
+        known_revision: i64,
+    ) -> Result<LocalStore, Failure> {
+        tokio::select! {
+            biased;
+            caught_up = self.permits().catch_up() => caught_up.map_err(|error| self.read_failure(error))?,
+            Ok(()) = self.reach_revocations(sessions, known_revision), if known_revision > 0 => {}
+        }
+
+        let mut store = self.clone();
+        store.has_caught_up = true;
+        Ok(store)
+    }
+
+    async fn reach_revocations(&self, sessions: &[LeaseId], revision: i64) -> Result<(), Unavailable> {
+        tokio::time::sleep(CATCH_UP_WAIT).await;
+        self.node.leases.reach_revocations(sessions, Revision(revision)).await
+    }
 }
 
 impl LeaseKeys for LocalStore {
@@ -60,12 +90,18 @@ impl LeaseKeys for LocalStore {
         lease: i64,
         prefixes: &[Vec<u8>],
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
-        self.permits().catch_up().await.map_err(|error| self.read_failure(error))?;
+        // Only a member that has caught up may report a lease as missing.
+        if !self.has_caught_up || self.node.view.machine().leases().get(LeaseId(lease)).is_none() {
+            self.permits().catch_up().await.map_err(|error| self.read_failure(error))?;
+        }
+
         let (keys, revision) = {
             let machine = self.node.view.machine();
             let Some(lease) = machine.leases().get(LeaseId(lease)) else { return Ok(None) };
-            let wanted =
-                lease.keys.iter().filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            let wanted = prefixes.iter().flat_map(|prefix| {
+                let following = lease.keys.range::<[u8], _>((Included(&prefix[..]), Unbounded));
+                following.take_while(|key| key.starts_with(prefix))
+            });
             (wanted.cloned().collect::<Vec<_>>(), machine.revision().0)
         };
 

@@ -5,19 +5,20 @@
 //! Every command passes the [`Gate`] here, so none above the cluster's feature level is proposed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tenure_data::entry::{Proposal, ProposalTrailer};
 use tenure_proto::internal::Command;
-use tenure_state::{Response, Revision, level};
+use tenure_state::{Position, Response, Revision, level};
 
 use tokio::sync::watch;
 
+use super::admission::{Admission, Admitted, Class};
 use super::error::Error;
 use super::forwarding::PendingProposals;
 use super::level::Gate;
-use crate::raft::{Consensus, Held, Leadership, Reply, Unavailable};
+use crate::raft::{Consensus, Deferred, Held, Leadership, Reply, Unavailable};
 
 /// Maximum delay of an unhurried command while no other arrives. It covers the time in which a
 /// contended lock passes from one holder to the next, if the members are close to each other.
@@ -43,6 +44,8 @@ pub struct Written {
     pub response: Response,
     /// The store's revision right after the command.
     pub revision: Revision,
+    /// Reads that are missing from the response; see [`super::Reader::complete`].
+    pub deferred: Option<Box<Deferred>>,
 }
 
 #[derive(Clone)]
@@ -52,14 +55,8 @@ pub struct Writer {
     pending: Arc<PendingProposals>,
     limits: Limits,
     gate: Arc<Gate>,
-    under_way: Arc<InFlight>,
-}
-
-#[derive(Default)]
-struct InFlight {
-    count: AtomicUsize,
-    bytes: AtomicUsize,
-    failed: AtomicU64,
+    admission: Arc<Admission>,
+    failures: Arc<AtomicU64>,
 }
 
 impl Writer {
@@ -70,7 +67,16 @@ impl Writer {
         gate: Gate,
     ) -> Writer {
         let leadership = consensus.leadership();
-        Writer { consensus, leadership, pending, limits, gate: Arc::new(gate), under_way: Arc::default() }
+        let admission = Arc::new(Admission::new(limits.under_way_max, limits.under_way_bytes_max));
+        Writer {
+            consensus,
+            leadership,
+            pending,
+            limits,
+            gate: Arc::new(gate),
+            admission,
+            failures: Arc::default(),
+        }
     }
 
     /// Proposes the command and returns its result once it was applied.
@@ -80,8 +86,14 @@ impl Writer {
         let required = level::required(&command);
         let prepared = self.prepare(command);
         async move {
-            let (proposal, admitted) = prepared?;
+            let (proposal, mut admitted) = prepared?;
             self.gate.check(required).await?;
+            if admitted.is_large() {
+                let entered =
+                    tokio::time::timeout(self.limits.timeout, self.admission.enter_window(&mut admitted));
+                Box::pin(entered).await.map_err(|_| self.failed(Unavailable::TimedOut))?;
+            }
+
             self.propose(proposal, admitted).await
         }
     }
@@ -106,11 +118,12 @@ impl Writer {
     }
 
     fn prepare(&self, command: Command) -> Result<(Vec<u8>, Admitted), Error> {
+        let class = Class::of(&command);
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
         if proposal.len() > self.limits.request_bytes_max {
             return Err(Error::TooLarge);
         }
-        let admitted = self.admit(proposal.len())?;
+        let admitted = self.admission.admit(proposal.len(), || class)?;
         Ok((proposal, admitted))
     }
 
@@ -119,7 +132,7 @@ impl Writer {
     pub async fn write_own(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
-        let counted = Admitted::count(&self.under_way, proposal.len());
+        let counted = self.admission.count(proposal.len());
         self.propose(proposal, counted).await
     }
 
@@ -128,8 +141,14 @@ impl Writer {
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
-        let counted = Admitted::count(&self.under_way, proposal.len());
+        let counted = self.admission.count(proposal.len());
         self.written(self.propose_here(Proposal(proposal.into()), counted).await)
+    }
+
+    /// Like [`Writer::write_as_leader`], but returns the entry's position as soon as it is committed.
+    pub async fn commit_as_leader(&self, command: Command) -> Result<Position, Error> {
+        self.gate.check(level::required(&command)).await?;
+        Ok(self.consensus.commit(Proposal(Proposal::encode(command, 0).into())).await?)
     }
 
     async fn propose(&self, proposal: Vec<u8>, admitted: Admitted) -> Result<Written, Error> {
@@ -140,7 +159,7 @@ impl Writer {
         let outcome = match self.propose_here(proposal.clone(), admitted).await {
             // The command was not proposed, so another leader may propose it.
             Err(Unavailable::NoLeader) => {
-                let counted = Admitted::count(&self.under_way, proposal.0.len());
+                let counted = self.admission.count(proposal.0.len());
                 self.forward(proposal.0.to_vec(), counted).await
             }
             outcome => outcome,
@@ -162,12 +181,14 @@ impl Writer {
 
     fn written(&self, outcome: Result<Reply, Unavailable>) -> Result<Written, Error> {
         let reply = outcome.map_err(|unavailable| self.failed(unavailable))?;
-        Ok(Written { response: reply.answer?, revision: reply.revision })
+        Ok(Written { response: reply.answer?, revision: reply.revision, deferred: reply.deferred })
     }
 
     /// Reserves capacity for another member's proposal. Fails if the limits are reached.
-    pub(super) fn hold(&self, bytes: usize) -> Result<Held, Unavailable> {
-        Ok(Box::new(self.admit(bytes)?))
+    pub(super) fn hold(&self, proposal: Proposal) -> Result<Held, Unavailable> {
+        let bytes = proposal.0.len();
+        let class = || proposal.command(0).map_or(Class::Data, |(command, _)| Class::of(&command));
+        Ok(Box::new(self.admission.admit(bytes, class)?))
     }
 
     pub fn request_bytes_max(&self) -> usize {
@@ -176,48 +197,20 @@ impl Writer {
 
     /// Returns the number of proposals without an answer.
     pub fn under_way(&self) -> usize {
-        self.under_way.count.load(Ordering::Relaxed)
+        self.admission.in_flight()
     }
 
     /// Returns the number of proposals that failed without an answer since this member started.
     pub fn failures(&self) -> u64 {
-        self.under_way.failed.load(Ordering::Relaxed)
+        self.failures.load(Ordering::Relaxed)
     }
 
     fn failed(&self, unavailable: Unavailable) -> Error {
-        self.under_way.failed.fetch_add(1, Ordering::Relaxed);
+        self.failures.fetch_add(1, Ordering::Relaxed);
         let now = *self.leadership.borrow();
         match unavailable {
             Unavailable::TimedOut if now.lost && now.leader.is_some() => Unavailable::CutOff.into(),
             unavailable => unavailable.into(),
         }
-    }
-
-    fn admit(&self, bytes: usize) -> Result<Admitted, Unavailable> {
-        let admitted = Admitted::count(&self.under_way, bytes);
-        let full = self.under_way.count.load(Ordering::Relaxed) > self.limits.under_way_max
-            || self.under_way.bytes.load(Ordering::Relaxed) > self.limits.under_way_bytes_max;
-        if full { Err(Unavailable::Busy) } else { Ok(admitted) }
-    }
-}
-
-/// Reserved capacity for a proposal, released when its outcome is known.
-struct Admitted {
-    under_way: Arc<InFlight>,
-    bytes: usize,
-}
-
-impl Admitted {
-    fn count(under_way: &Arc<InFlight>, bytes: usize) -> Admitted {
-        under_way.count.fetch_add(1, Ordering::Relaxed);
-        under_way.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Admitted { under_way: under_way.clone(), bytes }
-    }
-}
-
-impl Drop for Admitted {
-    fn drop(&mut self) {
-        self.under_way.count.fetch_sub(1, Ordering::Relaxed);
-        self.under_way.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

@@ -1,38 +1,40 @@
 //! Applies committed entries to the state. Each entry goes to the machine, its writes to the store,
-//! and its effects to the listener. Only then does the proposer get the response. The apply task
-//! waits only for the disk.
+//! and its effects to the listener. Only then does the proposer get the response.
+
+mod entries;
 
 use std::io;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
-use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use prost::Message;
-use tenure_data::apply::Batch;
-use tenure_data::entry::Proposal;
 use tenure_proto::internal;
-use tenure_state::{Admission, Effect, Position, ProposalId, Response};
+use tenure_state::{Effect, Effort, Position};
 use tokio::sync::{Notify, watch};
 
 use super::codec;
 use super::durable::Durable;
 use super::snapshot::{self, Data, OutgoingSnapshots, SnapshotBuilder};
 use super::sole_voter::SoleVoter;
-use super::types::{Entry, LeaderTerm, LogId, Reply, StoredMembership, TypeConfig};
+use super::types::{LeaderTerm, LogId, Reply, StoredMembership, TypeConfig};
 use super::view::View;
 use crate::metrics::{Meters, Stopwatch};
-use crate::planted::{self, Bug};
 use crate::simulation;
 
-/// Maximum number of entries applied while the machine's lock is held. It bounds how long readers
-/// wait.
+/// Maximum number of entries that are taken from the log at a time.
 const ENTRIES_AT_ONCE: usize = 256;
 
 /// Listener for applied entries. Its methods are called in the log's order, before the proposers
 /// get their responses, and must not block.
 pub trait ApplyListener: Send + Sync + 'static {
     fn follow(&self, at: Position, effects: Vec<Effect>);
+
+    /// Waits until the listener has room for further effects.
+    fn room(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 
     /// The whole state was replaced by a later one. The effects in between were not reported.
     fn restored(&self);
@@ -75,6 +77,8 @@ pub struct StateMachine {
     leader_term: LeaderTerm,
     /// Index of the last applied entry, published after its effects.
     applied_index: watch::Sender<u64>,
+    /// The work that is left before the apply task yields.
+    turn: Effort,
     outgoing: OutgoingSnapshots,
     durable: Durable,
     meters: Arc<Meters>,
@@ -109,6 +113,7 @@ impl StateMachine {
             membership,
             record_bytes_max,
             unsaved_bytes: 0,
+            turn: entries::TURN,
             snapshot_due: Arc::new(Notify::new()),
             outgoing,
             durable,
@@ -129,94 +134,20 @@ impl StateMachine {
         self.snapshot_due.clone()
     }
 
-    /// Applies a batch of entries and passes all their writes to the store at once.
-    fn apply_chunk(&mut self, chunk: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
-        let view = self.view.clone();
-        let mut outcomes = Vec::with_capacity(chunk.len());
-        let mut machine = view.machine.write();
-        let mut batch = Batch::new(&mut machine, view.store(), chunk.len());
-        for (entry, responder) in chunk {
-            outcomes.push((self.apply_one(&mut batch, entry)?, responder));
+    fn enter_leader_term(&mut self, log_id: &LogId) {
+        let leader_term = leader_term(log_id);
+        if leader_term > self.leader_term {
+            self.leader_term = leader_term;
+            self.listener.leader_term_began(leader_term);
         }
-        // Readers must find every record that the machine refers to, so the store gets them before
-        // the lock is released.
-        batch.write(self.position()).map_err(io::Error::other)?;
-        view.publish(&machine);
-        drop(machine);
-        for (applied, responder) in outcomes {
-            let Applied { leader_term, reply, effects, id, passed_over } = applied;
-            if leader_term > self.leader_term {
-                self.leader_term = leader_term;
-                self.listener.leader_term_began(leader_term);
-            }
-            if !effects.is_empty() {
-                self.listener.follow(Position { term: leader_term.term, index: reply.index }, effects);
-            }
-            match id {
-                Some(id) if id.member == self.sole_voter.member => match passed_over {
-                    Some(why) => self.listener.skipped(id.number, why),
-                    None => self.listener.answer(id.number, reply),
-                },
-                // The proposal was made for another member, so no caller waits for it here.
-                Some(_) => drop(responder),
-                None => {
-                    if let Some(responder) = responder {
-                        responder.send(reply);
-                    }
-                }
-            }
-        }
-        if let Some(id) = &self.applied {
-            let leader_term = leader_term(id);
-            if leader_term > self.leader_term {
-                self.leader_term = leader_term;
-                self.listener.leader_term_began(leader_term);
-            }
-            self.applied_index.send_replace(id.index);
-        }
-        Ok(())
     }
 
-    fn apply_one(&mut self, batch: &mut Batch<'_>, entry: Entry) -> io::Result<Applied> {
-        self.applied = Some(entry.log_id);
-        let leader_term = leader_term(&entry.log_id);
-        let at = Position { term: leader_term.term, index: entry.log_id.index };
-        let mut answer = Ok(Response::MemberPublished);
-        let (mut effects, mut id, mut passed_over) = (Vec::new(), None, None);
-        match entry.payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Membership(membership) => {
-                batch.set_members(&codec::membership_message(&membership));
-                let voters = !membership.voter_ids().eq(self.membership.membership().voter_ids());
-                effects.push(Effect::MembersChanged { voters });
-                self.membership = StoredMembership::new(Some(entry.log_id), membership);
-            }
-            EntryPayload::Normal(proposal) => {
-                let (command, by) = self.weighed(proposal).command(at.index)?;
-                id = by;
-                passed_over = match by.map_or(Admission::First, |id| batch.admit(id)) {
-                    Admission::Repeated if planted::is(Bug::ApplyTwice) => None,
-                    Admission::First => None,
-                    Admission::Repeated => Some(SkipReason::Repeated),
-                    Admission::WithoutRun => Some(SkipReason::WithoutRun),
-                };
-                if passed_over.is_none() {
-                    let outcome = batch.apply(at, &command).map_err(io::Error::other)?;
-                    (answer, effects) = (outcome.answer, outcome.effects);
-                }
-            }
+    /// Publishes the index of the last applied entry, once its effects are reported.
+    fn publish_applied(&mut self) {
+        if let Some(log_id) = self.applied {
+            self.enter_leader_term(&log_id);
+            self.applied_index.send_replace(log_id.index);
         }
-        let reply = Reply { answer, revision: batch.revision(), index: at.index };
-        Ok(Applied { leader_term, reply, effects, id, passed_over })
-    }
-
-    fn weighed(&mut self, proposal: Proposal) -> Proposal {
-        self.unsaved_bytes += proposal.0.len();
-        if self.unsaved_bytes >= UNSAVED_BYTES_MAX {
-            self.unsaved_bytes = 0;
-            self.snapshot_due.notify_one();
-        }
-        proposal
     }
 
     /// Returns the position after the last applied entry, without revisions.
@@ -228,16 +159,6 @@ impl StateMachine {
             ..internal::Applied::default()
         }
     }
-}
-
-/// Result of one entry.
-struct Applied {
-    leader_term: LeaderTerm,
-    reply: Reply,
-    effects: Vec<Effect>,
-    id: Option<ProposalId>,
-    /// `None` if the entry was applied.
-    passed_over: Option<SkipReason>,
 }
 
 fn leader_term(id: &LogId) -> LeaderTerm {
@@ -261,6 +182,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
             self.view.store().room().await.map_err(io::Error::other)?;
+            self.listener.room().await;
             if let Some((last, _)) = chunk.last() {
                 if self.sole_voter.leads_others(leader_term(&last.log_id).member) {
                     // Lets the tasks run first that tell the followers what is committed, because the
@@ -270,7 +192,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.durable.wait(last.log_id.index).await?;
             }
             let (since, entries) = (Stopwatch::start(), chunk.len());
-            self.apply_chunk(chunk)?;
+            self.apply_entries(chunk).await?;
             self.meters.apply.applied(entries, since.read());
         }
         Ok(())
@@ -295,6 +217,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Entries that contradict the snapshot were cut off before. If a crash brought them back
         // after the snapshot was installed, the member could not start.
         self.durable.truncated().await?;
+        let _changing = self.view.changes.clone().lock_owned().await;
         let (view, record_bytes_max) = (self.view.clone(), self.record_bytes_max);
         simulation::blocking(move || snapshot::install(&view, data, record_bytes_max))
             .await
@@ -303,14 +226,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.membership = meta.last_membership.clone();
         self.unsaved_bytes = 0;
         self.listener.restored();
-        if let Some(id) = &self.applied {
-            let leader_term = leader_term(id);
-            if leader_term > self.leader_term {
-                self.leader_term = leader_term;
-                self.listener.leader_term_began(leader_term);
-            }
-            self.applied_index.send_replace(id.index);
-        }
+        self.publish_applied();
         Ok(())
     }
 

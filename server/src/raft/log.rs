@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use super::codec;
 use super::durable::{DurabilityRecorder, Durable};
 use super::log_guard::LogGuard;
+use super::revocations::Revocations;
 use super::sole_voter::SoleVoter;
 use super::types::{Entry, LeaderTerm, LogId, TypeConfig, Vote};
 use crate::simulation;
@@ -30,6 +31,7 @@ pub struct Log {
     guard: LogGuard,
     recorder: DurabilityRecorder,
     sole_voter: SoleVoter,
+    pub revocations: Revocations,
 }
 
 impl Log {
@@ -37,7 +39,8 @@ impl Log {
         let vote = wal.vote().map(|vote| LeaderTerm { term: vote.term, member: vote.node });
         let recorder =
             DurabilityRecorder::new(wal.state().last.map_or(0, |id| id.index), vote.unwrap_or_default());
-        Log { guard: LogGuard::new(wal.inspector()), wal, recorder, sole_voter }
+        let revocations = Revocations::new(sole_voter.member);
+        Log { guard: LogGuard::new(wal.inspector()), wal, recorder, sole_voter, revocations }
     }
 
     pub fn guard(&self) -> LogGuard {
@@ -175,6 +178,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 self.sole_voter.follow(entry.log_id.committed_leader_id().node_id, membership);
             }
+            self.revocations.record(&entry);
             (codec::disk_id(&entry.log_id), codec::entry_bytes(&entry))
         };
         let entries: Vec<_> = entries.into_iter().map(encode).collect();

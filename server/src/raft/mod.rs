@@ -36,6 +36,7 @@ mod log_guard;
 mod membership;
 mod monitor;
 mod network;
+mod revocations;
 mod runtime;
 mod snapshot;
 mod sole_voter;
@@ -58,7 +59,8 @@ use tenure_data::entry::Proposal;
 use tenure_data::load;
 use tenure_disk::wal::{Inspector, Wal};
 use tenure_grpc::internal::replication_server::ReplicationServer;
-use tokio::sync::{Notify, mpsc, watch};
+use tenure_state::Position;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::unconstrained;
 
 pub use apply::{ApplyListener, SkipReason};
@@ -67,8 +69,8 @@ pub use disks::Disk;
 pub use health::{Health, Problem};
 pub use leadership::Leadership;
 pub use membership::{Change, ChangeError, Follower, Participant, Roster};
-pub use types::{Held, LeaderTerm, Reply};
-pub use view::{Pin, View};
+pub use types::{Deferred, Held, LeaderTerm, Reply};
+pub use view::{HistoryGuard, Pin, View};
 
 use crate::erased::Erased;
 use crate::metrics::Meters;
@@ -79,6 +81,7 @@ use contacts::Contacts;
 use durable::Durable;
 use failure_detector::FailureDetector;
 use log_guard::LogGuard;
+use revocations::Revocations;
 use snapshot::OutgoingSnapshots;
 use sole_voter::SoleVoter;
 use types::{CommittedLeaderId, Peer, TypeConfig, Waiting};
@@ -142,6 +145,7 @@ pub struct Consensus {
     applied: watch::Receiver<u64>,
     durable: Durable,
     sole_voter: SoleVoter,
+    revocations: Revocations,
     answers: FollowerAnswers,
     contacts: Contacts,
     guard: LogGuard,
@@ -168,6 +172,7 @@ impl Consensus {
         let log = log::Log::new(wal, sole_voter.clone());
         let guard = log.guard();
         let durable = log.durable();
+        let revocations = log.revocations.clone();
         let machine = StateMachine::new(
             sole_voter.clone(),
             view.clone(),
@@ -193,7 +198,7 @@ impl Consensus {
 
         let meters = options.meters.leaders.clone();
         let parts = monitor::Parts { raft, peers, contacts, guard, applied, meters };
-        Ok(Consensus::supervise(parts, inspector, taker, durable, sole_voter, answers))
+        Ok(Consensus::supervise(parts, inspector, taker, durable, sole_voter, revocations, answers))
     }
 
     /// Starts the tasks that detect failures, and returns the handle.
@@ -203,6 +208,7 @@ impl Consensus {
         taker: network::SnapshotReceiver,
         durable: Durable,
         sole_voter: SoleVoter,
+        revocations: Revocations,
         answers: FollowerAnswers,
     ) -> Consensus {
         let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
@@ -228,6 +234,7 @@ impl Consensus {
             applied,
             durable,
             sole_voter,
+            revocations,
             answers,
             contacts,
             guard,
@@ -301,6 +308,17 @@ impl Consensus {
                 Err(_) => Err(Unavailable::Stopped),
             }
         }
+    }
+
+    /// Proposes a command, and returns its position once it is committed, without waiting for apply.
+    pub async fn commit(&self, proposal: Proposal) -> Result<Position, Unavailable> {
+        let (proposer, committed) = oneshot::channel();
+        submit(self.raft.client_write_ff(proposal, Some(Waiting::Commit(Some(proposer)))))?;
+        committed.await.map_err(|_| Unavailable::LeaderChanged)
+    }
+
+    pub fn revocations(&self) -> &Revocations {
+        &self.revocations
     }
 
     /// Waits for the next proposal on this member. A command that is proposed right after it shares

@@ -169,8 +169,13 @@ pub fn install(view: &View, data: Data, record_bytes_max: usize) -> io::Result<(
     // The lock ensures that readers find the machine and the store of the same state.
     let mut machine = view.machine.write();
     received.sealed.switch().map_err(io::Error::other)?;
-    *machine = received.machine;
+    let replaced = std::mem::replace(&mut *machine, received.machine);
+    view.end_long_reads();
     view.publish(&machine);
+
+    // Freeing a large index takes long, and must not keep readers waiting.
+    drop(machine);
+    drop(replaced);
     Ok(())
 }
 

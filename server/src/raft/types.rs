@@ -6,8 +6,10 @@ use openraft::OptionalSend;
 use openraft::raft::responder::Responder;
 use openraft::vote::RaftLeaderId;
 use tenure_data::entry::Proposal;
-use tenure_state::{Refusal, Response, Revision};
+use tenure_state::{DeferredReads, Position, Refusal, Response, Revision};
 use tokio::sync::{mpsc, oneshot};
+
+use super::view::HistoryGuard;
 
 /// One member's leadership in one term. In every log, entries of an earlier leadership come before
 /// those of a later one.
@@ -24,6 +26,14 @@ pub struct Reply {
     /// The store's revision right after the proposal was applied.
     pub revision: Revision,
     pub index: u64,
+    pub deferred: Option<Box<Deferred>>,
+}
+
+/// Reads that the proposer must run to complete a response.
+#[derive(Debug)]
+pub struct Deferred {
+    pub reads: DeferredReads,
+    pub history: HistoryGuard,
 }
 
 /// A member's peer URLs, and whether it should become a voter.
@@ -70,6 +80,8 @@ pub type Held = Box<dyn Send>;
 pub enum Waiting<T> {
     /// A proposer on this member, which may have gone away.
     Here { tell: oneshot::Sender<T>, held: Held },
+    /// A proposer on this member that waits only for the commit.
+    Commit(Option<oneshot::Sender<Position>>),
     /// Another member. It is notified only if its proposal was refused. Otherwise it sees the
     /// outcome when it applies the entry.
     Elsewhere { number: u64, is_refusal: fn(&T) -> bool, refused: mpsc::Sender<u64>, held: Held },
@@ -83,8 +95,18 @@ impl<T> Waiting<T> {
 }
 
 impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiting<T> {
+    fn on_commit(&mut self, log_id: LogId) {
+        if let Waiting::Commit(proposer) = self
+            && let Some(proposer) = proposer.take()
+        {
+            // Fails if the proposer has gone away, which is harmless.
+            let _ = proposer.send(Position { term: log_id.committed_leader_id().term, index: log_id.index });
+        }
+    }
+
     fn on_complete(self, outcome: T) {
         match self {
+            Waiting::Commit(_) => {}
             Waiting::Here { tell, held } => {
                 drop(held);
                 // Fails if the proposer has gone away, which is harmless.

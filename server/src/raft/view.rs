@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use futures::FutureExt;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use prost::Message;
 use tenure_disk::store::Store;
@@ -12,8 +13,11 @@ use tenure_proto::etcdserverpb::AlarmType;
 use tenure_proto::internal;
 use tenure_state::internal::Floors;
 use tenure_state::{Fatal, Interval, Key, Machine, Revision};
+use tokio::sync::watch;
 
+use super::Unavailable;
 use crate::erased::Erased;
+use crate::simulation;
 
 /// State shared by the apply task and all readers. The machine's lock is held for one bounded step
 /// at a time, never across an await.
@@ -23,6 +27,12 @@ pub struct View {
     published: Published,
     /// Lock order: `pins` before `machine`.
     pins: Mutex<Pins>,
+    /// Held by whichever task changes the machine, also between the steps of a large entry.
+    pub(super) changes: Arc<tokio::sync::Mutex<()>>,
+    /// Each long read that began since the last sweep did has a receiver.
+    long_reads: Mutex<watch::Sender<()>>,
+    /// Number of times that a snapshot has replaced the state.
+    generation: AtomicU64,
 }
 
 /// Copies from the machine. Every request reads them, and must not wait while entries are applied.
@@ -48,11 +58,70 @@ impl View {
         let published = Published::default();
         published.update(&machine);
         let (machine, store) = (Erased::new(RwLock::new(machine)), Erased::new(store));
-        View { machine, store, published, pins: Mutex::new(pins) }
+        View {
+            machine,
+            store,
+            published,
+            pins: Mutex::new(pins),
+            changes: Arc::default(),
+            long_reads: Mutex::default(),
+            generation: AtomicU64::new(0),
+        }
     }
 
     pub fn machine(&self) -> RwLockReadGuard<'_, Machine> {
         self.machine.read()
+    }
+
+    /// Runs long work on a blocking thread while the state stands still. Writes wait for it; reads and
+    /// renewals do not.
+    pub async fn inspect<T: Send + 'static>(
+        self: &Arc<View>,
+        work: impl FnOnce(&View) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        // In a task, because a caller that is no longer polled must not hold up apply.
+        let view = self.clone();
+        let task = tokio::spawn(async move {
+            let _changes = view.changes.clone().lock_owned().await;
+            simulation::blocking(move || work(&view)).await
+        });
+
+        task.await.ok().and_then(Result::ok).ok_or(Unavailable::Stopped)
+    }
+
+    /// Keeps the state still for a moment. Returns `None` if it is being changed.
+    pub fn try_pause(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        self.changes.try_lock().ok()
+    }
+
+    /// Returns whether a new entry would wait behind long work or a full store.
+    pub fn is_apply_delayed(&self) -> bool {
+        self.try_pause().is_none() || self.store.room().now_or_never().is_none()
+    }
+
+    /// Keeps the history that is readable now from being swept, even if it is compacted. Call it
+    /// under the lock under which the read's revision was checked.
+    pub fn retain_history(&self) -> HistoryGuard {
+        let generation = self.generation.load(Ordering::Acquire);
+        HistoryGuard { _reading: self.long_reads.lock().subscribe(), generation }
+    }
+
+    /// Returns the machine for the next step of a long read. Fails if a snapshot has replaced it.
+    pub fn machine_for(&self, history: &HistoryGuard) -> Result<RwLockReadGuard<'_, Machine>, Unavailable> {
+        let machine = self.machine();
+        let is_same = self.generation.load(Ordering::Acquire) == history.generation;
+        is_same.then_some(machine).ok_or(Unavailable::LeaderChanged)
+    }
+
+    /// Fails all long reads. Call it under the lock under which the machine is replaced.
+    pub(super) fn end_long_reads(&self) {
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+
+    /// Waits for the long reads that have begun so far. Only the sweeper may call it.
+    pub async fn wait_for_long_reads(&self) {
+        let earlier = std::mem::take(&mut *self.long_reads.lock());
+        earlier.closed().await;
     }
 
     /// Returns the state and the index of the last entry that it includes.
@@ -108,23 +177,24 @@ impl View {
         pins.swept = self.machine().floors().internal;
     }
 
-    /// Removes one batch of the history below `floors` from an interval. `after` is the key at
-    /// which the last batch ended. Returns the number of removed records and the key from which to
+    /// Removes one batch of the history below `floors` from an interval. `from` is the key that
+    /// the last batch returned. Returns the number of removed records and the key from which to
     /// continue, or `None` at the end. Waits if the store is behind.
     pub async fn sweep(
         &self,
         floors: Floors,
         interval: &Interval,
-        after: Option<Key>,
+        from: Option<Key>,
         keys_max: usize,
     ) -> Result<(usize, Option<Key>), Fatal> {
         self.store.room().await?;
+        let _changing = self.changes.lock().await;
         let mut pins = self.pins.lock();
         let pinned = pins.held.first_key_value().map_or(floors.internal, |(revision, _)| *revision);
         let floors = Floors { internal: floors.internal.min(pinned), ..floors };
         pins.swept = pins.swept.max(floors.internal);
         let mut machine = self.machine.write();
-        let (writes, last) = machine.sweep_below(floors, interval, after.as_ref(), keys_max);
+        let (writes, last) = machine.sweep_below(floors, interval, from.as_ref(), keys_max);
         self.publish(&machine);
         let dropped = writes.len();
         if let (false, Some(applied)) = (writes.is_empty(), self.store.applied()) {
@@ -143,6 +213,13 @@ impl Published {
         self.out_of_space.store(machine.alarms().is_raised(AlarmType::Nospace), Ordering::Release);
         self.quota_bytes.store(index.record_bytes() - index.internal_history_bytes(), Ordering::Release);
     }
+}
+
+/// See [`View::retain_history`].
+#[derive(Debug)]
+pub struct HistoryGuard {
+    _reading: watch::Receiver<()>,
+    generation: u64,
 }
 
 /// Keeps internal history for a long read until it is dropped.

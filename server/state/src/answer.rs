@@ -41,6 +41,8 @@ impl From<AuthRefusal> for Refusal {
 /// Response to a successful command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
+    /// The log entry is not a command.
+    None,
     Put(tenure_proto::etcdserverpb::PutResponse),
     DeleteRange(tenure_proto::etcdserverpb::DeleteRangeResponse),
     Txn(tenure_proto::etcdserverpb::TxnResponse),

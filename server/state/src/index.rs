@@ -12,14 +12,18 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use tenure_proto::mvccpb::KeyValue;
 
 use crate::change::Key;
+use crate::effort::Effort;
 use crate::internal::{Floors, is_internal};
-use crate::interval::Interval;
+use crate::interval::{Interval, Span};
+use crate::key_counts::KeyCounts;
 use crate::key_map::KeyMap;
 use crate::record_cache::{CachedRecord, RecordCache};
 use crate::records::{Fatal, Records, must_have};
 use crate::revision::{Place, Revision};
+use crate::scan::Fetched;
 
 /// A superseded change of a key. Compact, as histories can be long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +65,17 @@ impl Newest {
     pub fn is_tombstone(&self) -> bool {
         self.version == 0
     }
+
+    pub(crate) fn without_value(&self, key: &[u8]) -> KeyValue {
+        KeyValue {
+            key: Bytes::copy_from_slice(key),
+            create_revision: self.create,
+            mod_revision: self.main,
+            version: self.version,
+            lease: self.lease,
+            value: Bytes::new(),
+        }
+    }
 }
 
 /// History of one key, oldest change first.
@@ -71,6 +86,8 @@ pub struct History {
 }
 
 impl History {
+    /// Returns the key's newest change. It may belong to a command that is still being applied, and
+    /// whose records are not in the store yet; readers use [`History::at`].
     pub fn newest(&self) -> &Newest {
         &self.newest
     }
@@ -82,13 +99,27 @@ impl History {
 
     /// Returns the place of the key's record at `revision`, or `None` if the key did not exist.
     pub fn at(&self, revision: Revision) -> Option<Place> {
-        let place = if self.newest.main <= revision.0 {
-            self.newest.place()
-        } else {
-            let after = self.older.partition_point(|past| past.main <= revision.0);
-            self.older[..after].last()?.place()
-        };
-        (!place.tombstone).then_some(place)
+        self.change_at(revision).filter(|place| !place.tombstone)
+    }
+
+    /// Returns the place of the key's last change up to `revision`, which may be a deletion.
+    pub fn change_at(&self, revision: Revision) -> Option<Place> {
+        self.last_change(|place| place.main <= revision.0).map(|(place, _)| place)
+    }
+
+    /// Returns place and size of the key's record just before `until`, or `None` if the key did not
+    /// exist.
+    pub(crate) fn value_before(&self, until: Place) -> Option<(Place, u32)> {
+        self.last_change(|place| place < until).filter(|(place, _)| !place.tombstone)
+    }
+
+    fn last_change(&self, is_visible: impl Fn(Place) -> bool) -> Option<(Place, u32)> {
+        if is_visible(self.newest.place()) {
+            return Some((self.newest.place(), self.newest.size));
+        }
+
+        let visible = self.older.partition_point(|past| is_visible(past.place()));
+        self.older[..visible].last().map(|past| (past.place(), past.size))
     }
 
     /// Returns whether a read at `compacted` or later may need the record at `place`.
@@ -103,6 +134,7 @@ impl History {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Index {
     keys: KeyMap<History>,
+    counts: KeyCounts,
     cache: RecordCache,
     live_keys: usize,
     /// Size of all records that are not dropped, and of the current values among them.
@@ -114,6 +146,8 @@ pub struct Index {
 
 /// Size of a record's key in the store.
 const PLACE_BYTES: u64 = Place::ENCODED_LEN as u64;
+/// Average number of records that a step of a sweep may remove per key. One key may have millions.
+const SWEPT_RECORDS_PER_KEY: usize = 8;
 
 impl Index {
     /// Creates an index that keeps up to `record_bytes_max` bytes of newest records in memory.
@@ -125,8 +159,26 @@ impl Index {
         self.keys.get(key).map(|(_, history)| history)
     }
 
-    pub fn shared_key(&self, key: &[u8]) -> Option<Key> {
-        self.keys.get(key).map(|(key, _)| key.clone())
+    /// Returns the shared key and its history.
+    pub fn entry(&self, key: &[u8]) -> Option<(&Key, &History)> {
+        self.keys.get(key)
+    }
+
+    /// Keeps a record in memory if it is still its key's value, as far as there is room.
+    pub fn cache(&self, fetched: &Fetched) {
+        let newest = self.get(&fetched.key).map(History::newest);
+        if let Some(newest) = newest.filter(|newest| newest.place() == fetched.place) {
+            self.cache.keep(&newest.record, &fetched.record);
+        }
+    }
+
+    pub(crate) fn span(&self, span: &Span) -> impl DoubleEndedIterator<Item = (&Key, &History)> {
+        self.keys.range(span.bounds())
+    }
+
+    /// See [`KeyCounts::count`].
+    pub(crate) fn count(&self, span: &Span, until: Place, effort: &mut Effort) -> (usize, Option<Span>) {
+        self.counts.count(&self.keys, span, until, effort)
     }
 
     /// Returns the record of a key's newest change. If it has to be read from the store, it is then
@@ -161,7 +213,8 @@ impl Index {
 
     /// Appends a change to the key's history. Returns the shared key and the previous change.
     pub fn push(&mut self, key: &[u8], mut newest: Newest, record: Bytes) -> (Key, Option<Newest>) {
-        let tombstone = newest.is_tombstone();
+        let place = newest.place();
+        let tombstone = place.tombstone;
         let size = u64::from(newest.size) + PLACE_BYTES;
         self.record_bytes += size;
         let internal = is_internal(key);
@@ -177,6 +230,7 @@ impl Index {
             }
             let shared: Key = key.into();
             self.keys.insert(shared.clone(), History { older: Vec::new(), newest });
+            self.counts.added(key, place, &self.keys);
             return (shared, None);
         };
         if tombstone {
@@ -185,6 +239,9 @@ impl Index {
             newest.record = self.cache.replace(&history.newest.record, record);
         }
         let before = std::mem::replace(&mut history.newest, newest);
+        if before.is_tombstone() != tombstone {
+            self.counts.toggled(key, place);
+        }
         if !before.is_tombstone() {
             self.live_keys -= 1;
             let size = u64::from(before.size) + PLACE_BYTES;
@@ -198,35 +255,46 @@ impl Index {
         (shared.clone(), Some(before))
     }
 
-    /// Removes what no read at a key's floor or later needs, for up to `keys_max` keys of the interval
-    /// after `after`. Returns the removed places, and the key to continue from if there may be more.
+    /// Removes what no read at a key's floor or later needs, for up to `keys_max` keys of the interval,
+    /// starting at `from`. Returns the removed places, and the key to continue from if there is more.
     pub fn sweep(
         &mut self,
         floors: Floors,
         interval: &Interval,
-        after: Option<&Key>,
+        from: Option<&Key>,
         keys_max: usize,
     ) -> (Vec<Place>, Option<Key>) {
         let (start, end) = interval.bounds();
-        let start = after.map_or(start, |key| Bound::Excluded(&**key));
+        let start = from.map_or(start, |key| Bound::Included(&**key));
+        let dropped_max = keys_max.saturating_mul(SWEPT_RECORDS_PER_KEY);
+        let mut walked = 0;
         let mut dropped = Vec::new();
         let mut internal_bytes = 0;
         let mut gone = Vec::new();
-        let (walked, last) = self.keys.visit_mut((start, end), keys_max, |key, history| {
-            let (compacted, dropped_before) = (floors.of(key), dropped.len());
-            sweep_key(history, compacted, &mut dropped);
+
+        let last = self.keys.visit_mut((start, end), |key, history| {
+            if walked == keys_max {
+                return false;
+            }
+            walked += 1;
+
+            let compacted = floors.of(key);
+            let dropped_before = dropped.len();
+            let is_swept = sweep_key(history, compacted, &mut dropped, dropped_max);
             let newest = &history.newest;
-            if newest.is_tombstone() && newest.main < compacted.0 {
+            if is_swept && newest.is_tombstone() && newest.main < compacted.0 {
                 dropped.push((newest.place(), newest.size));
                 gone.push(key.clone());
             }
             if is_internal(key) {
                 internal_bytes += bytes(&dropped[dropped_before..]);
             }
+            is_swept
         });
-        let last = last.filter(|_| walked == keys_max);
+
         for key in &gone {
             self.keys.remove(key);
+            self.counts.removed(key);
         }
         self.record_bytes -= bytes(&dropped);
         self.internal_history_bytes -= internal_bytes;
@@ -263,20 +331,22 @@ fn bytes(records: &[(Place, u32)]) -> u64 {
 }
 
 /// Removes a key's superseded changes before `compacted`, except the one that was its value then.
-fn sweep_key(history: &mut History, compacted: Revision, dropped: &mut Vec<(Place, u32)>) {
-    if history.older.first().is_none_or(|past| past.main >= compacted.0) {
-        return;
-    }
+/// Returns false if some are left because `dropped` is full. The oldest go first, so that a crash in
+/// between cannot expose a value whose deletion is gone.
+fn sweep_key(
+    history: &mut History,
+    compacted: Revision,
+    dropped: &mut Vec<(Place, u32)>,
+    dropped_max: usize,
+) -> bool {
     let value_then = history.at(compacted);
-    history.older.retain(|past| {
-        let place = past.place();
-        let keep = place.main >= compacted.0 || value_then == Some(place);
-        if !keep {
-            dropped.push((place, past.size));
-        }
-        keep
-    });
+    let obsolete =
+        history.older.partition_point(|past| past.main < compacted.0 && Some(past.place()) != value_then);
+
+    let count = obsolete.min(dropped_max.saturating_sub(dropped.len()));
+    dropped.extend(history.older.drain(..count).map(|past| (past.place(), past.size)));
     if history.older.is_empty() {
         history.older = Vec::new();
     }
+    count == obsolete
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::answer::{Applied, Refusal, Response};
 use crate::change::{Effect, Key, Write};
-use crate::interval::Interval;
+use crate::interval::{Interval, Span};
 use crate::machine::Machine;
 use crate::records::Fatal;
 use crate::revision::Revision;
@@ -42,8 +42,9 @@ pub fn is_internal(key: &[u8]) -> bool {
 }
 
 /// Prefixes of the records of sessions, which belong to the session's owner alone.
-const SESSIONS: [&[u8]; 4] =
-    [b"/_tenure/session/", b"/_tenure/opened/", b"/_tenure/slot/", b"/_tenure/notice/"];
+const SESSIONS: [&[u8]; 4] = [b"/_tenure/session/", b"/_tenure/opened/", b"/_tenure/slot/", NOTICES];
+/// Prefix of the keys that are written, with a session's lease, when its owner must learn of a change.
+pub const NOTICES: &[u8] = b"/_tenure/notice/";
 
 /// Returns whether the key is a record of a session. All other internal keys on a session's lease
 /// belong to locks, elections and services too.
@@ -54,6 +55,14 @@ pub fn is_session_record(key: &[u8]) -> bool {
 /// Returns the interval that holds all internal keys.
 pub fn interval() -> Interval {
     Interval::new(PREFIX, END)
+}
+
+/// Returns the parts of a span before and after the internal keys.
+pub(crate) fn outside(span: &Span) -> Vec<Span> {
+    let end = span.end.clone().filter(|end| **end < *PREFIX).unwrap_or(Bytes::from_static(PREFIX));
+    let before = Span::new(span.start.clone(), Some(end));
+    let after = Span::new(span.start.clone().max(Bytes::from_static(END)), span.end.clone());
+    before.into_iter().chain(after).collect()
 }
 
 /// Returns true if the interval contains internal keys and no others.
@@ -98,11 +107,11 @@ impl Machine {
         at < self.floors().internal && meets(interval)
     }
 
-    /// Removes compacted records: examines up to `keys_max` keys after `after`. Returns the writes
+    /// Removes compacted records: examines up to `keys_max` keys from `from` on. Returns the writes
     /// for the store and the key to continue from, or `None` at the end. Can run at any time,
     /// because no read needs these records.
-    pub fn sweep(&mut self, after: Option<&Key>, keys_max: usize) -> (Vec<Write>, Option<Key>) {
-        self.sweep_below(self.floors(), &Interval::new(&[], &[0]), after, keys_max)
+    pub fn sweep(&mut self, from: Option<&Key>, keys_max: usize) -> (Vec<Write>, Option<Key>) {
+        self.sweep_below(self.floors(), &Interval::new(&[], &[0]), from, keys_max)
     }
 
     /// Like `sweep`, but only for the interval, and only removes what no read at these floors
@@ -111,12 +120,12 @@ impl Machine {
         &mut self,
         floors: Floors,
         interval: &Interval,
-        after: Option<&Key>,
+        from: Option<&Key>,
         keys_max: usize,
     ) -> (Vec<Write>, Option<Key>) {
         let Floors { all, internal } = self.floors();
         let floors = Floors { all: floors.all.min(all), internal: floors.internal.min(internal) };
-        let (dropped, last) = self.index_mut().sweep(floors, interval, after, keys_max);
+        let (dropped, last) = self.index_mut().sweep(floors, interval, from, keys_max);
         (dropped.into_iter().map(|at| Write::DropRecord { at }).collect(), last)
     }
 

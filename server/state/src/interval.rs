@@ -2,6 +2,8 @@
 
 use std::ops::Bound;
 
+use bytes::Bytes;
+
 /// One key, a half-open range, or everything from a key on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Interval {
@@ -58,6 +60,25 @@ impl Interval {
             Interval::Range(start, end) => (Bound::Included(start), Bound::Excluded(end)),
             Interval::From(start) => (Bound::Included(start), Bound::Unbounded),
         }
+    }
+}
+
+/// The part of a range that a walk has left: `start <= key < end`. Never inverted.
+#[derive(Clone, Debug)]
+pub(crate) struct Span {
+    pub start: Bytes,
+    /// `None` means to the end of the key space.
+    pub end: Option<Bytes>,
+}
+
+impl Span {
+    /// Returns `None` if the span is empty.
+    pub fn new(start: Bytes, end: Option<Bytes>) -> Option<Span> {
+        end.as_ref().is_none_or(|end| start < *end).then_some(Span { start, end })
+    }
+
+    pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+        (Bound::Included(&self.start), self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 }
 

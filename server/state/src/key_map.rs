@@ -70,24 +70,21 @@ impl<V> KeyMap<V> {
     }
 
     /// Returns the keys within the bounds in order.
-    pub fn range(&self, bounds: KeyBounds<'_>) -> impl Iterator<Item = (&Key, &V)> {
+    pub fn range(&self, bounds: KeyBounds<'_>) -> impl DoubleEndedIterator<Item = (&Key, &V)> {
         self.order.range::<[u8], _>(bounds).map(|(key, slot)| (key, &entry(&self.entries, *slot).1))
     }
 
-    /// Passes up to `keys_max` keys within the bounds to `visit`, in order. Returns their number and
-    /// the last one.
+    /// Passes the keys within the bounds to `visit`, in order, until it returns false. Returns that
+    /// key.
     pub fn visit_mut(
         &mut self,
         bounds: KeyBounds<'_>,
-        keys_max: usize,
-        mut visit: impl FnMut(&Key, &mut V),
-    ) -> (usize, Option<Key>) {
-        let (mut count, mut last) = (0, None);
-        for (key, slot) in self.order.range::<[u8], _>(bounds).take(keys_max) {
-            visit(key, &mut self.entries.get_mut(*slot).expect(IN_USE).1);
-            (count, last) = (count + 1, Some(key));
-        }
-        (count, last.cloned())
+        mut visit: impl FnMut(&Key, &mut V) -> bool,
+    ) -> Option<Key> {
+        let mut keys = self.order.range::<[u8], _>(bounds);
+        let stopped =
+            keys.find(|(key, slot)| !visit(key, &mut self.entries.get_mut(**slot).expect(IN_USE).1));
+        stopped.map(|(key, _)| key.clone())
     }
 
     fn slot(&self, key: &[u8]) -> Option<u32> {
@@ -143,8 +140,12 @@ mod tests {
         assert!((0..5_003).all(|at| map.get(&key(at)).map(|(_, value)| value) == model.get(&key(at))));
         let bounds = (Bound::Excluded(&b"key/01000"[..]), Bound::Excluded(&b"key/02000"[..]));
         assert!(map.range(bounds).eq(model.range::<[u8], _>(bounds)));
-        let (count, last) = map.visit_mut(bounds, 10, |_, value| *value = 0);
-        assert_eq!((count, last), (10, model.range::<[u8], _>(bounds).nth(9).map(|(key, _)| key.clone())));
+        let tenth = model.range::<[u8], _>(bounds).nth(9).map(|(key, _)| key.clone());
+        let stopped = map.visit_mut(bounds, |key, value| {
+            *value = 0;
+            Some(key) != tenth.as_ref()
+        });
+        assert_eq!(stopped, tenth);
         assert_eq!(map.range(bounds).take_while(|(_, value)| **value == 0).count(), 10);
     }
 

@@ -100,14 +100,11 @@ impl Leases {
         Some(write(id, lease))
     }
 
-    /// Removes the lease and returns its keys in order, which the caller must delete.
-    pub(crate) fn remove(&mut self, id: LeaseId) -> Option<(BTreeSet<Key>, Write)> {
-        let lease = self.leases.remove(&id)?;
-        Some((lease.keys, Write::Meta { key: stored::lease_key(id), value: None }))
+    pub(crate) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        self.leases.remove(&id)
     }
 
-    /// Moves a key between leases; 0 stands for none. A missing lease is ignored, because it is
-    /// being removed.
+    /// Moves a key between leases; 0 stands for none.
     pub(crate) fn attach(&mut self, key: &Key, from: LeaseId, to: LeaseId) {
         if from == to {
             return;

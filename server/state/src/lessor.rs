@@ -64,14 +64,15 @@ mod count;
 mod countdown;
 mod queue;
 mod quorum_report;
+mod renewal;
 mod replica;
 mod spread;
 
+pub use count::Count;
 pub use quorum_report::QuorumReport;
 
-use count::{Count, LOOKS_MAX, queue_checkpoint};
+use count::{LOOKS_MAX, queue_checkpoint};
 use countdown::Countdown;
-use queue::Queue;
 use replica::LeaseReplica;
 
 /// Milliseconds of a monotonic clock with an arbitrary origin.
@@ -212,29 +213,11 @@ impl Lessor {
         leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>,
         extension_ms: u64,
     ) {
-        let mut leases: Vec<(LeaseId, Countdown)> = leases
-            .into_iter()
-            .map(|(id, lease)| {
-                let mut countdown = Countdown::remembered(lease, now, extension_ms, &self.pace);
-                // For a younger lease, members may still know an older one with the same id.
-                countdown.guessed = lease.epoch <= followed;
-                (id, countdown)
-            })
-            .collect();
-        spread::spread(&mut leases, &self.pace);
+        self.begin(Count::new(term, followed, now, leases, extension_ms, &self.pace));
+    }
 
-        let mut count = Count {
-            term,
-            since: now,
-            extension_ms,
-            recalled: false,
-            leases: BTreeMap::new(),
-            deadlines: Queue::default(),
-            checkpoints: Queue::default(),
-        };
-        for (id, lease) in leases {
-            count.insert(id, lease);
-        }
+    /// Does the same as [`Lessor::promote`] with a count that was built elsewhere.
+    pub fn begin(&mut self, count: Count) {
         self.count = Some(count);
     }
 
@@ -315,9 +298,9 @@ impl Lessor {
     }
 
     /// Stops counting after the loss of the leadership. Waiting renewals must be sent to the new
-    /// leader.
-    pub fn demote(&mut self) {
-        self.count = None;
+    /// leader. Returns the count, which takes long to drop if it is large.
+    pub fn demote(&mut self) -> Option<Count> {
+        self.count.take()
     }
 
     /// Applies the effects of commands, in order, also while another member leads.
@@ -335,6 +318,7 @@ impl Lessor {
                 witness.checkpoint(id, remaining_s, epoch, now);
                 if let Some(lease) = count.and_then(|count| count.leases.get_mut(&id)) {
                     lease.epoch = epoch;
+                    lease.checkpoint_pending = false;
                     lease.undercut = remaining_s < lease.ttl_s;
                 }
             }
@@ -360,26 +344,6 @@ impl Lessor {
             | Effect::AuthChanged
             | Effect::MemberPublished { .. } => {}
         }
-    }
-
-    /// Renews a lease. `asked_at` is when the request arrived, before the proof of leadership
-    /// began; `now` is after the proof. A lease that had expired before `asked_at` is treated as
-    /// leaving. One that expired during the proof is renewed unless it has been returned by
-    /// [`Lessor::expired`].
-    pub fn renew(&mut self, id: LeaseId, asked_at: Millis, now: Millis) -> Renewal {
-        let Some(count) = &mut self.count else { return Renewal::NotLeader };
-        let Some(lease) = count.leases.get_mut(&id) else { return Renewal::Unknown };
-        // Callers wait for the removal of a leaving lease, so from now on it must happen.
-        lease.leaving |= lease.deadline <= asked_at;
-        if lease.leaving {
-            return Renewal::Leaving;
-        }
-        if lease.undercut {
-            return Renewal::ForgetCheckpoint { epoch: lease.epoch, ttl_s: lease.ttl_s };
-        }
-        lease.restart(now, &self.pace);
-        queue_checkpoint(&mut count.checkpoints, id, lease);
-        Renewal::Renewed { ttl_s: lease.ttl_s }
     }
 
     /// Returns up to `most` expired leases with their epochs, to be proposed for removal in
@@ -462,10 +426,16 @@ impl Lessor {
         Some(Remaining { granted_s: lease.ttl_s, remaining_s })
     }
 
+    /// Returns the deadlines of up to `most` leases after `after`, ordered by id, or `None` if this
+    /// member does not lead.
+    pub fn deadlines(&self, after: Option<LeaseId>, most: usize) -> Option<Vec<(Millis, LeaseId)>> {
+        let leases = leases_after(&self.count.as_ref()?.leases, after);
+        Some(leases.take(most).map(|(id, lease)| (lease.deadline, *id)).collect())
+    }
+
     /// Returns all leases, the earliest deadline first, or `None` if this member does not lead.
     pub fn ids_by_deadline(&self) -> Option<Vec<LeaseId>> {
-        let count = self.count.as_ref()?;
-        let mut ends: Vec<_> = count.leases.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
+        let mut ends = self.deadlines(None, usize::MAX)?;
         ends.sort_unstable();
         Some(ends.into_iter().map(|(_, id)| id).collect())
     }

@@ -9,10 +9,13 @@ pub mod auth;
 mod change;
 pub mod changed_by;
 pub mod check;
-mod draft;
+mod compare;
+mod effort;
+mod execution;
 mod index;
 pub mod internal;
 mod interval;
+mod key_counts;
 mod key_map;
 mod lease;
 mod lessor;
@@ -36,19 +39,22 @@ pub use alarm::Alarms;
 pub use answer::{Applied, Refusal, Response};
 pub use auth::{Access, Auth, AuthRefusal};
 pub use change::{Change, Effect, Event, Key, LeaseId, Previous, Write};
+pub use compare::Comparison;
+pub use effort::Effort;
+pub use execution::{Commit, DeferredReads, Execution, Finished};
 pub use index::{History, Index, Newest};
 pub use interval::{Interval, prefix_end};
 pub use lease::{Lease, LeaseOwner, Leases, TTL_MAX_S};
 pub use lessor::{
-    Checkpoint, Lessor, MaxRemaining, Millis, Pace, QuorumReport, RecordStatus, Remaining, Renewal,
+    Checkpoint, Count, Lessor, MaxRemaining, Millis, Pace, QuorumReport, RecordStatus, Remaining, Renewal,
 };
 pub use load::Load;
 pub use machine::{Machine, Position};
 pub use member::{Member, Members};
-pub use proposals::{Admission, ProposalId};
+pub use proposals::{Admission, AdmissionUndo, ProposalId};
 pub use records::{Fatal, Records};
 pub use revision::{Place, Revision};
-pub use scan::{Scan, Step};
+pub use scan::{Fetched, Scan};
 pub use watchers::{
     CreateError, Created, Delivery, HistoryRequest, IndexedChange, Limits, Piece, Pull, StreamId, WatchId,
     WatchSpec, WatchStats, Watchers,

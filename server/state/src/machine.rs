@@ -1,31 +1,25 @@
-//! The replicated state machine. [`Machine::apply`] is the only way for commands to change it. The
+//! The replicated state machine. Commands change it only through a [`crate::Execution`]. The
 //! same entries produce the same state, responses and writes on every member. No input from a
 //! client can make it fail.
 
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
-use tenure_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, PutRequest, RangeRequest, RangeResponse, TxnRequest,
-};
+use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, RangeResponse};
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{
-    AuthChange, Author, Command, LeaseCheckpoint, LeaseExpire, LeaseGrant, LevelRaise, MemberPublish,
-};
+use tenure_proto::internal::{AuthChange, Author, LeaseCheckpoint, LeaseGrant, LevelRaise, MemberPublish};
 
 use crate::alarm::Alarms;
 use crate::answer::{Applied, Refusal, Response};
 use crate::auth::{Access, Auth, AuthRefusal};
 use crate::change::{Effect, LeaseId, Previous, Write};
-use crate::draft::Draft;
 use crate::index::Index;
 use crate::internal::Floors;
 use crate::lease::{LeaseOwner, Leases};
 use crate::level;
 use crate::member::{Member, Members};
-use crate::proposals::{Admission, ProposalId, Proposals};
+use crate::proposals::{Admission, AdmissionUndo, ProposalId, Proposals};
 use crate::records::{Fatal, Records};
 use crate::revision::{Place, Revision};
-use crate::scan::{Scan, Step};
-use crate::txn;
+use crate::scan::Scan;
 
 /// Position of a command in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,46 +65,38 @@ impl Machine {
         }
     }
 
-    /// Applies one committed command. A refused command changes nothing.
-    pub fn apply(
+    /// Applies an operation that changes no keys, after its permissions and guards were checked.
+    pub(crate) fn apply_keyless(
         &mut self,
         at: Position,
-        command: &Command,
-        records: &dyn Records,
+        operation: &Operation,
+        author: Option<&Author>,
     ) -> Result<Applied, Fatal> {
-        let Some(operation) = &command.operation else { return Ok(self.refused(Refusal::UnknownCommand)) };
-        // Before everything else, so that a refusal reveals nothing about keys.
-        let access = self.auth.access(command.author.as_ref());
-        if let Err(refusal) = access.and_then(|access| access.command(command, &self.leases)) {
-            return Ok(self.refused(refusal.into()));
-        }
-        if !command.guards.is_empty() && !txn::holds(self, &command.guards, records)? {
-            return Ok(self.refused(Refusal::GuardFailed));
-        }
-        let own =
-            (command.author.is_none() || command.claims.is_some()) && self.level >= level::INTERNAL_HISTORY;
-        if let Err(refusal) = self.alarms.permit(operation, own) {
-            return Ok(self.refused(refusal));
-        }
-        let user = self.recorded_user(command);
         match operation {
-            Operation::Put(put) => self.put(put, records, user),
-            Operation::DeleteRange(delete) => {
-                self.change(records, user, |draft| draft.delete_range(delete).map(Response::DeleteRange))
-            }
-            Operation::Txn(txn) => self.txn(txn, records, user),
+            Operation::Put(_)
+            | Operation::DeleteRange(_)
+            | Operation::Txn(_)
+            | Operation::LeaseRevoke(_)
+            | Operation::LeaseExpire(_) => unreachable!("the operation changes keys"),
             Operation::Compact(request) => Ok(self.compact(Revision(request.revision), request.physical)),
             Operation::CompactInternal(request) => Ok(self.compact_internal(Revision(request.revision))),
             Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise)),
-            Operation::LeaseGrant(grant) => Ok(self.grant(grant, at.index, command.author.as_ref())),
-            Operation::LeaseRevoke(revoke) => self.revoke(LeaseId(revoke.id), records, user),
-            Operation::LeaseExpire(expire) => self.expire(at, expire, records),
+            Operation::LeaseGrant(grant) => Ok(self.grant(grant, at.index, author)),
             Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(at, checkpoint)),
             Operation::Alarm(request) => Ok(self.alarm(request)),
             Operation::MemberPublish(publish) => Ok(self.publish(publish)),
             Operation::LevelRaise(raise) => self.raise_level(raise),
             Operation::AuthChange(change) => Ok(self.change_auth(change)),
         }
+    }
+
+    /// Returns the means to undo the next admission of a member's proposal.
+    pub fn before_admission(&self, member: u64) -> AdmissionUndo {
+        self.proposals.checkpoint(member)
+    }
+
+    pub fn undo_admission(&mut self, undo: AdmissionUndo) {
+        self.proposals.roll_back(undo);
     }
 
     /// Decides whether to apply a command that was proposed with an id. Call it exactly once per
@@ -136,13 +122,9 @@ impl Machine {
         request: &RangeRequest,
         records: &dyn Records,
     ) -> Result<Result<RangeResponse, Refusal>, Fatal> {
-        let mut scan = match Scan::new(request, self) {
-            Ok(scan) => scan,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-        match scan.step(self, records, usize::MAX)? {
-            Step::Overtaken => Ok(Err(Refusal::Compacted)),
-            Step::Done | Step::More => Ok(Ok(scan.finish())),
+        match Scan::new(request, self) {
+            Ok(scan) => scan.complete(&self.index, records).map(Ok),
+            Err(refusal) => Ok(Err(refusal)),
         }
     }
 
@@ -231,61 +213,6 @@ impl Machine {
         (&mut self.index, &mut self.leases, &mut self.alarms, &mut self.members)
     }
 
-    /// Checks that the lease named in a put exists.
-    pub(crate) fn check_lease(&self, put: &PutRequest) -> Result<(), Refusal> {
-        let named = put.lease != 0 && !put.ignore_lease;
-        if named && self.leases.get(LeaseId(put.lease)).is_none() {
-            return Err(Refusal::LeaseNotFound);
-        }
-        Ok(())
-    }
-
-    /// Checks that the key exists if the put keeps its value or lease.
-    pub(crate) fn check_kept(&self, put: &PutRequest) -> Result<(), Refusal> {
-        let keeps = put.ignore_value || put.ignore_lease;
-        if keeps && self.index.get(&put.key).and_then(|history| history.live()).is_none() {
-            return Err(Refusal::KeyNotFound);
-        }
-        Ok(())
-    }
-
-    /// Returns the name to store with each change of a command, which may be empty.
-    fn recorded_user<'a>(&self, command: &'a Command) -> &'a str {
-        match &command.author {
-            Some(author) if self.auth.is_enabled() && self.level >= level::CHANGED_BY => &author.user,
-            _ => "",
-        }
-    }
-
-    fn put(&mut self, put: &PutRequest, records: &dyn Records, user: &str) -> Result<Applied, Fatal> {
-        match self.check_lease(put).and(self.check_kept(put)) {
-            Ok(()) => self.change(records, user, |draft| draft.put(put).map(Response::Put)),
-            Err(refusal) => Ok(self.refused(refusal)),
-        }
-    }
-
-    fn txn(&mut self, txn: &TxnRequest, records: &dyn Records, user: &str) -> Result<Applied, Fatal> {
-        match txn::plan(self, txn, records)? {
-            Ok(path) => self.change(records, user, |draft| {
-                txn::run(draft, txn, &mut path.into_iter()).map(Response::Txn)
-            }),
-            Err(refusal) => Ok(self.refused(refusal)),
-        }
-    }
-
-    /// Runs a command that can no longer be refused. It creates at most one revision.
-    fn change(
-        &mut self,
-        records: &dyn Records,
-        user: &str,
-        run: impl FnOnce(&mut Draft<'_>) -> Result<Response, Fatal>,
-    ) -> Result<Applied, Fatal> {
-        let mut draft = Draft::new(self, records, user);
-        let response = run(&mut draft)?;
-        let (effects, writes) = draft.finish();
-        Ok(Applied { answer: Ok(response), revision: self.revision, effects, writes })
-    }
-
     pub(crate) fn compact(&mut self, revision: Revision, physical: bool) -> Applied {
         if revision <= self.compacted {
             return self.refused(Refusal::Compacted);
@@ -316,42 +243,6 @@ impl Machine {
             ),
             Err(refusal) => self.refused(refusal),
         }
-    }
-
-    fn revoke(&mut self, id: LeaseId, records: &dyn Records, user: &str) -> Result<Applied, Fatal> {
-        if self.leases.get(id).is_none() {
-            return Ok(self.refused(Refusal::LeaseNotFound));
-        }
-        self.change(records, user, |draft| {
-            remove_lease(draft, id);
-            Ok(Response::LeaseRevoked)
-        })
-    }
-
-    /// Removes expired leases. An expiry is valid only in the term of the leader that proposed it,
-    /// and only if the lease's epoch is unchanged. It is void after a change of leader, or if the
-    /// lease was granted again under the same id.
-    fn expire(
-        &mut self,
-        at: Position,
-        expire: &LeaseExpire,
-        records: &dyn Records,
-    ) -> Result<Applied, Fatal> {
-        let in_office = expire.term == at.term;
-        self.change(records, "", |draft| {
-            let mut removed = 0;
-            for expired in &expire.leases {
-                let id = LeaseId(expired.id);
-                let lease = draft.machine.leases.get(id);
-                if in_office && lease.is_some_and(|lease| lease.epoch == expired.epoch) {
-                    remove_lease(draft, id);
-                    removed += 1;
-                } else if lease.is_some() {
-                    draft.effects.push(Effect::ExpiryDropped { id });
-                }
-            }
-            Ok(Response::LeasesExpired { removed })
-        })
     }
 
     fn checkpoint(&mut self, at: Position, checkpoint: &LeaseCheckpoint) -> Applied {
@@ -423,14 +314,5 @@ impl Machine {
 
     pub(crate) fn refused(&self, refusal: Refusal) -> Applied {
         Applied { answer: Err(refusal), revision: self.revision, effects: Vec::new(), writes: Vec::new() }
-    }
-}
-
-/// Removes the lease and deletes its keys in order.
-fn remove_lease(draft: &mut Draft<'_>, id: LeaseId) {
-    if let Some((keys, write)) = draft.machine.leases.remove(id) {
-        draft.delete_keys(keys);
-        draft.effects.push(Effect::LeaseGone { id });
-        draft.writes.push(write);
     }
 }

@@ -68,6 +68,12 @@ struct Applied {
     earlier_runs: Vec<u64>,
 }
 
+/// A member's applied proposals before an admission.
+pub struct AdmissionUndo {
+    member: u64,
+    applied: Option<Applied>,
+}
+
 impl Proposals {
     /// Decides about a proposal. If it is admitted, it counts as applied from then on.
     pub fn admit(&mut self, id: ProposalId) -> Admission {
@@ -83,6 +89,18 @@ impl Proposals {
         }
         applied.raise_floor(id.floor);
         if applied.insert(id.number) { Admission::First } else { Admission::Repeated }
+    }
+
+    /// Returns a member's record as it is now, for [`Proposals::roll_back`].
+    pub fn checkpoint(&self, member: u64) -> AdmissionUndo {
+        AdmissionUndo { member, applied: self.members.get(&member).cloned() }
+    }
+
+    pub fn roll_back(&mut self, undo: AdmissionUndo) {
+        match undo.applied {
+            Some(applied) => self.members.insert(undo.member, applied),
+            None => self.members.remove(&undo.member),
+        };
     }
 
     /// Returns the write that stores a member's applied proposals.

@@ -1,250 +1,375 @@
-//! Reads a range of keys at one revision in steps, so that a long read does not block others. Each
-//! step examines a limited number of keys, and all steps use the revision of the first.
+//! Reads a range of keys at one point of history, in steps. [`Scan::select`] chooses the records
+//! from the index alone, which gives the response's size before any value is read. [`Scan::load`]
+//! then reads them, without the machine.
+//!
+//! The caller must keep the history from being swept until the scan has finished.
 
-use std::cmp::Ordering;
+mod order;
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message;
-use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tenure_proto::mvccpb::KeyValue;
 
 use crate::answer::Refusal;
 use crate::change::Key;
-use crate::index::History;
-use crate::internal::is_internal;
-use crate::interval::Interval;
+use crate::effort::{self, Effort};
+use crate::index::{History, Index};
+use crate::internal;
+use crate::interval::{Interval, Span};
 use crate::machine::Machine;
 use crate::records::{Fatal, Records, must_have};
-use crate::revision::Revision;
+use crate::revision::{Place, Revision};
+use order::{Order, Ranking};
+
+/// Memory per key of a response besides its record.
+const KEY_OVERHEAD: usize = size_of::<KeyValue>() + size_of::<Candidate>();
+/// Number of candidates beyond which a scan only measures, until [`Scan::admit`] is called.
+const CANDIDATES_MAX: usize = 1_024;
 
 /// A range read in progress.
-pub struct Scan<'a> {
-    request: &'a RangeRequest,
-    interval: Interval,
-    at: Revision,
-    /// Maximum number of records to return; further ones are only counted.
-    take: usize,
-    best: Option<Best>,
-    last: Option<Key>,
-    taken: Vec<KeyValue>,
-    count: i64,
-    /// Numbers of keys examined in the last step, and of records that it read from the store.
-    pub(crate) examined: usize,
-    pub(crate) fetched: usize,
-    /// Leaves out internal keys, since their history at this revision is gone.
+#[derive(Debug)]
+pub struct Scan {
+    request: RangeRequest,
+    order: Order,
+    /// The scan sees the changes before this place.
+    until: Place,
+    /// Leaves out internal keys, because their history at this revision was compacted.
     without_internal: bool,
+    is_admitted: bool,
+    selection: Selection,
+    loaded: Vec<KeyValue>,
 }
 
-/// Maximum number of records per step to read from the store, because each may wait for the disk.
-pub(crate) const FETCHES_AT_ONCE: usize = 32;
-
-/// An order by revision with a limit. Only the first records in that order are kept.
-#[derive(Clone, Copy, Debug)]
-struct Best {
-    /// One more than requested, to know whether there are more.
-    most: usize,
-    by_creation: bool,
-    descending: bool,
+/// Progress and result of the walk through the index.
+#[derive(Debug, Default)]
+struct Selection {
+    /// The keys that are neither walked nor counted yet, the next span last. `None` at the start.
+    spans: Option<Vec<Span>>,
+    /// Number of keys in the range, whatever the limit and the filters.
+    count: usize,
+    /// Number of candidates that are known to pass the filters.
+    passed: usize,
+    ranking: Ranking,
+    candidates: VecDeque<Candidate>,
+    /// Candidates were measured but not kept.
+    has_overflowed: bool,
+    measured: usize,
+    bytes: usize,
+    largest_bytes: usize,
 }
 
-impl Best {
-    fn of(request: &RangeRequest) -> Option<Best> {
-        let by_creation = match request.sort_target() {
-            SortTarget::Create => true,
-            SortTarget::Mod => false,
-            SortTarget::Key | SortTarget::Version | SortTarget::Value => return None,
-        };
-        let descending = match request.sort_order() {
-            SortOrder::None => return None,
-            SortOrder::Ascend => false,
-            SortOrder::Descend => true,
-        };
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0)?;
-        Some(Best { most: limit.saturating_add(1), by_creation, descending })
-    }
-
-    /// Returns the sort key: the smallest comes first in the response.
-    fn rank(self, modified: i64, created: i64) -> i64 {
-        let revision = if self.by_creation { created } else { modified };
-        if self.descending { -revision } else { revision }
-    }
+/// A record that may be part of the response.
+#[derive(Debug)]
+struct Candidate {
+    place: Place,
+    size: u32,
+    /// Position in the requested order; [`i64::MIN`] if the index does not know it.
+    rank: i64,
+    /// The record, if it is available without the store.
+    record: Option<Bytes>,
 }
 
-/// Result of a step.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Step {
-    More,
-    Done,
-    /// A compaction has passed the revision being read.
-    Overtaken,
+/// A record that was read from the store, for [`Index::cache`].
+pub struct Fetched {
+    pub(crate) key: Bytes,
+    pub(crate) place: Place,
+    pub(crate) record: Bytes,
 }
 
-impl<'a> Scan<'a> {
+impl Scan {
     /// Starts a read of a validated request. A revision of 0 or below means the latest.
-    pub fn new(request: &'a RangeRequest, machine: &Machine) -> Result<Scan<'a>, Refusal> {
-        let current = machine.revision();
-        let at = if request.revision > 0 { Revision(request.revision) } else { current };
-        if at > current {
-            return Err(Refusal::FutureRevision);
+    pub fn new(request: &RangeRequest, machine: &Machine) -> Result<Scan, Refusal> {
+        if request.revision > 0 {
+            check_revision(request, machine)?;
         }
-        let scan = Scan::at(request, at, machine);
-        if at < machine.floor(&scan.interval) {
-            return Err(Refusal::Compacted);
-        }
-        Ok(scan)
+        Ok(Scan::until(request.clone(), Place::first_of(machine.revision().next()), machine))
     }
 
-    /// Starts a read at a revision that is known to be available.
-    pub(crate) fn at(request: &'a RangeRequest, at: Revision, machine: &Machine) -> Scan<'a> {
-        let whole = request.sort_order() != SortOrder::None || filters(request);
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let take = match (request.count_only, whole || limit == 0) {
-            (true, _) => 0,
-            (false, true) => usize::MAX,
-            // One more than requested, to know whether there are more.
-            (false, false) => limit.saturating_add(1),
-        };
-        let interval = Interval::new(&request.key, &request.range_end);
+    /// Starts a read whose revision is known to be available. Without a revision, it sees the changes
+    /// before `latest`.
+    pub(crate) fn until(request: RangeRequest, latest: Place, machine: &Machine) -> Scan {
+        let revision = (request.revision > 0).then_some(Revision(request.revision));
+        let lacks_internal =
+            |revision| machine.lacks_internal(&Interval::new(&request.key, &request.range_end), revision);
+
         Scan {
+            order: Order::of(&request),
+            until: revision.map_or(latest, |revision| Place::first_of(revision.next())),
+            without_internal: revision.is_some_and(lacks_internal),
+            is_admitted: false,
+            selection: Selection::default(),
+            loaded: Vec::new(),
             request,
-            at,
-            take,
-            best: Best::of(request),
-            last: None,
-            taken: Vec::new(),
-            count: 0,
-            examined: 0,
-            fetched: 0,
-            without_internal: machine.lacks_internal(&interval, at),
-            interval,
         }
     }
 
-    /// Examines up to `keys_max` more keys.
-    pub fn step(&mut self, machine: &Machine, records: &dyn Records, keys_max: usize) -> Result<Step, Fatal> {
-        let lacks_internal = machine.lacks_internal(&self.interval, self.at);
-        if self.at < machine.floor(&self.interval) || lacks_internal != self.without_internal {
-            return Ok(Step::Overtaken);
+    /// Selects and loads everything if the effort suffices, and returns whether it did. Otherwise the
+    /// scan can be continued in steps.
+    pub fn try_complete(
+        &mut self,
+        index: &Index,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<bool, Fatal> {
+        if !self.select(index, effort) || self.load_cost() > effort.0 {
+            return Ok(false);
         }
-        (self.examined, self.fetched) = (0, 0);
-        if let Interval::Key(key) = &self.interval {
-            self.examined = 1;
-            if let Some(history) = machine.index().get(key) {
-                self.visit(machine, history, records)?;
-            }
-            return Ok(Step::Done);
-        }
-        let last = self.last.take();
-        let interval = self.interval.clone();
-        for (key, history) in machine.index().range_after(&interval, last.as_ref()) {
-            self.examined += 1;
-            if !(self.without_internal && is_internal(key)) {
-                self.visit(machine, history, records)?;
-            }
-            let fetched_enough = self.fetched >= FETCHES_AT_ONCE && keys_max < usize::MAX;
-            if self.examined >= keys_max || fetched_enough {
-                self.last = Some(key.clone());
-                return Ok(Step::More);
-            }
-        }
-        Ok(Step::Done)
+
+        self.load(records, effort, &mut |fetched| index.cache(&fetched))
     }
 
-    fn visit(&mut self, machine: &Machine, history: &History, records: &dyn Records) -> Result<(), Fatal> {
-        let Some(place) = history.at(self.at) else { return Ok(()) };
-        self.count += 1;
-        if self.taken.len() >= self.take {
-            return Ok(());
-        }
-        let newest = history.newest();
-        let is_newest = newest.place() == place;
-        // Clients that keep a queue repeatedly ask for its first or last key. Most of the range can
-        // be skipped without reading records.
-        if is_newest && !self.wants(newest.main, newest.create) {
-            return Ok(());
-        }
-        self.fetched += usize::from(!is_newest || newest.record.get().is_none());
-        let record =
-            if is_newest { machine.index().record(history, records)? } else { must_have(records, place)? };
-        let kv = decode(record)?;
-        match self.best {
-            Some(best) if self.wants(kv.mod_revision, kv.create_revision) => {
-                let own = best.rank(kv.mod_revision, kv.create_revision);
-                let at =
-                    self.taken.partition_point(|kv| best.rank(kv.mod_revision, kv.create_revision) <= own);
-                self.taken.insert(at, kv);
-                self.taken.truncate(best.most);
-            }
-            Some(_) => {}
-            None => self.taken.push(kv),
-        }
-        Ok(())
+    /// Reads the whole range in one call.
+    pub fn complete(mut self, index: &Index, records: &dyn Records) -> Result<RangeResponse, Fatal> {
+        self.admit();
+        self.try_complete(index, records, &mut { Effort::UNLIMITED })?;
+        Ok(self.finish())
     }
 
-    /// Returns whether a record with these revisions can still be part of the response.
-    fn wants(&self, modified: i64, created: i64) -> bool {
-        let surpassed = |best: Best| {
-            let last = self.taken.last().filter(|_| self.taken.len() >= best.most);
-            last.is_some_and(|kv| {
-                best.rank(modified, created) >= best.rank(kv.mod_revision, kv.create_revision)
-            })
+    /// Continues to select records. Returns true once the whole range is walked or counted.
+    pub fn select(&mut self, index: &Index, effort: &mut Effort) -> bool {
+        let mut spans = match self.selection.spans.take() {
+            Some(spans) => spans,
+            None => self.begin(index, effort),
         };
-        passes(self.request, modified, created) && !self.best.is_some_and(surpassed)
+
+        while let Some(span) = spans.pop_if(|_| !effort.is_spent()) {
+            if self.has_enough() {
+                let (count, rest) = index.count(&span, self.until, effort);
+                self.selection.count += count;
+                spans.extend(rest);
+            } else if self.order.walks_backward {
+                let next = self.walk(index.span(&span).rev(), effort);
+                spans.extend(
+                    next.and_then(|key| Span::new(span.start, Some([&key, &[0][..]].concat().into()))),
+                );
+            } else {
+                let next = self.walk(index.span(&span), effort);
+                spans.extend(next.and_then(|key| Span::new(key.to_vec().into(), span.end)));
+            }
+        }
+
+        let is_done = spans.is_empty();
+        if is_done && self.selection.candidates.len() <= CANDIDATES_MAX {
+            self.selection.drop_surpassed();
+        }
+        self.selection.spans = Some(spans);
+        is_done
     }
 
-    /// Returns the response after a step returned `Done`. The caller fills in the header.
+    /// Returns the spans to walk. A single key needs none, and is selected at once.
+    fn begin(&mut self, index: &Index, effort: &mut Effort) -> Vec<Span> {
+        let RangeRequest { key, range_end, .. } = &self.request;
+        if range_end.is_empty() {
+            effort.spend(effort::VISIT);
+            if let Some((key, history)) = index.entry(key) {
+                self.visit(key, history);
+            }
+            return Vec::new();
+        }
+
+        let end = (**range_end != [0]).then(|| range_end.clone());
+        let Some(span) = Span::new(key.clone(), end) else { return Vec::new() };
+        let mut spans = if self.without_internal { internal::outside(&span) } else { vec![span] };
+        if !self.order.walks_backward {
+            spans.reverse();
+        }
+        spans
+    }
+
+    /// Visits keys until the effort is spent or the response is full. Returns the next key.
+    fn walk<'a>(
+        &mut self,
+        keys: impl Iterator<Item = (&'a Key, &'a History)>,
+        effort: &mut Effort,
+    ) -> Option<Key> {
+        for (key, history) in keys {
+            if effort.is_spent() || self.has_enough() {
+                return Some(key.clone());
+            }
+            effort.spend(effort::VISIT + effort::of_bytes(key.len()));
+            self.visit(key, history);
+        }
+        None
+    }
+
+    fn has_enough(&self) -> bool {
+        self.request.count_only || self.order.stops_early && self.selection.passed >= self.order.wanted
+    }
+
+    fn visit(&mut self, key: &[u8], history: &History) {
+        let Some((place, size)) = history.value_before(self.until) else { return };
+        self.selection.count += 1;
+
+        // For an earlier value, the index knows only the revision of the change.
+        let newest = Some(history.newest()).filter(|newest| newest.place() == place);
+        let passes = order::passes(&self.request, place.main, newest.map(|newest| newest.create));
+        if self.request.count_only || passes == Some(false) {
+            return;
+        }
+
+        let selection = &mut self.selection;
+        let rank = passes.and_then(|_| self.order.rank(place, newest));
+        if rank.is_some_and(|rank| !selection.ranking.admit(rank, self.order.wanted)) {
+            return;
+        }
+
+        selection.passed += usize::from(passes.is_some());
+        if self.order.is_by_key() && selection.passed == self.order.wanted {
+            // This key only shows that there are more.
+            return;
+        }
+
+        let bytes = if self.order.needs_values { size as usize } else { key.len() };
+        selection.measured += 1;
+        selection.bytes += bytes;
+        selection.largest_bytes = selection.largest_bytes.max(bytes);
+        if !selection.make_room(self.is_admitted) {
+            return;
+        }
+
+        let record = newest.and_then(|newest| match self.order.needs_values {
+            true => newest.record.get().cloned(),
+            false => Some(newest.without_value(key).encode_to_vec().into()),
+        });
+        selection.candidates.push_back(Candidate { place, size, rank: rank.unwrap_or(i64::MIN), record });
+    }
+
+    /// Returns the memory that the records selected so far will need, in bytes.
+    pub fn bytes(&self) -> usize {
+        let Selection { measured, bytes, largest_bytes, has_overflowed, ref candidates, .. } = self.selection;
+        let candidates = if has_overflowed { measured } else { candidates.len() + self.loaded.len() };
+        let kept = candidates.min(self.order.loaded_max());
+
+        let discarded_bytes = (candidates - kept) * size_of::<Candidate>();
+        bytes.min(kept.saturating_mul(largest_bytes)) + kept * KEY_OVERHEAD + discarded_bytes
+    }
+
+    /// Returns an estimate from above for [`Scan::bytes`] of any scan, without a walk.
+    pub fn bytes_max(index: &Index) -> usize {
+        index.record_bytes() as usize + index.live_keys() * KEY_OVERHEAD
+    }
+
+    /// Allows the scan to use the memory that it has measured. Call [`Scan::select`] again afterwards.
+    pub fn admit(&mut self) {
+        self.is_admitted = true;
+        if self.selection.has_overflowed {
+            let candidates = VecDeque::with_capacity(self.selection.measured);
+            self.selection = Selection { candidates, ..Selection::default() };
+        }
+    }
+
+    /// Returns the effort of loading the selection, or [`usize::MAX`] if it is large.
+    pub fn load_cost(&self) -> usize {
+        if self.selection.has_overflowed {
+            return usize::MAX;
+        }
+        self.selection.candidates.iter().map(Candidate::cost).sum()
+    }
+
+    /// Continues to load a complete selection, and passes on the records that it reads from the
+    /// store. Returns true at the end.
+    pub fn load(
+        &mut self,
+        records: &dyn Records,
+        effort: &mut Effort,
+        on_fetch: &mut dyn FnMut(Fetched),
+    ) -> Result<bool, Fatal> {
+        if self.loaded.capacity() == 0 {
+            self.selection.drop_surpassed();
+            self.loaded.reserve_exact(self.selection.candidates.len().min(self.order.loaded_max()));
+        }
+
+        while let Some(candidate) = self.selection.candidates.pop_front_if(|_| !effort.is_spent()) {
+            effort.spend(candidate.cost());
+            let kv = match candidate.record {
+                Some(record) => decode(record)?,
+                None => self.fetch(candidate.place, records, on_fetch)?,
+            };
+
+            if order::passes(&self.request, kv.mod_revision, Some(kv.create_revision)) == Some(true) {
+                self.loaded.push(kv);
+            }
+            if self.loaded.len() >= self.order.loaded_max() {
+                self.order.sort(&mut self.loaded);
+                self.loaded.truncate(self.order.wanted);
+            }
+        }
+        Ok(self.selection.candidates.is_empty())
+    }
+
+    fn fetch(
+        &self,
+        place: Place,
+        records: &dyn Records,
+        on_fetch: &mut dyn FnMut(Fetched),
+    ) -> Result<KeyValue, Fatal> {
+        let record = must_have(records, place)?;
+        let kv = decode(record.clone())?;
+        if !self.order.needs_values {
+            // The decoded key would keep the whole record in memory.
+            return Ok(KeyValue { key: kv.key.to_vec().into(), value: Bytes::new(), ..kv });
+        }
+
+        on_fetch(Fetched { key: kv.key.clone(), place, record });
+        Ok(kv)
+    }
+
+    /// Returns the response once everything is loaded. The caller fills in the header.
     pub fn finish(self) -> RangeResponse {
-        let Scan { request, mut taken, count, .. } = self;
-        if filters(request) {
-            taken.retain(|kv| passes(request, kv.mod_revision, kv.create_revision));
+        let mut kvs = self.loaded;
+        self.order.sort(&mut kvs);
+
+        let more = kvs.len().max(self.selection.passed) >= self.order.wanted;
+        kvs.truncate(self.order.wanted - 1);
+        if self.request.keys_only {
+            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
-        sort(request, &mut taken);
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let more = limit > 0 && taken.len() > limit;
-        if more {
-            taken.truncate(limit);
+
+        RangeResponse { header: None, kvs, more, count: self.selection.count as i64 }
+    }
+}
+
+impl Selection {
+    /// Returns whether another candidate may be kept.
+    fn make_room(&mut self, is_admitted: bool) -> bool {
+        if !is_admitted && self.candidates.len() == CANDIDATES_MAX {
+            self.drop_surpassed();
+            if self.candidates.len() > CANDIDATES_MAX / 2 {
+                self.candidates = VecDeque::new();
+                self.has_overflowed = true;
+            }
         }
-        if request.keys_only {
-            taken.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        !self.has_overflowed
+    }
+
+    fn drop_surpassed(&mut self) {
+        if let Some(worst) = self.ranking.worst() {
+            self.candidates.retain(|candidate| candidate.rank <= worst);
         }
-        RangeResponse { header: None, kvs: taken, more, count }
+    }
+}
+
+impl Candidate {
+    fn cost(&self) -> usize {
+        let bytes = self.record.as_ref().map_or(self.size as usize, Bytes::len);
+        effort::of_record(bytes, self.record.is_some())
+    }
+}
+
+/// Checks that the history of a request's revision is available.
+pub(crate) fn check_revision(request: &RangeRequest, machine: &Machine) -> Result<(), Refusal> {
+    let floor = || machine.floor(&Interval::new(&request.key, &request.range_end));
+    match request.revision {
+        0 => Ok(()),
+        asked if asked > machine.revision().0 => Err(Refusal::FutureRevision),
+        asked if asked < floor().0 => Err(Refusal::Compacted),
+        _ => Ok(()),
     }
 }
 
 pub(crate) fn decode(record: Bytes) -> Result<KeyValue, Fatal> {
     KeyValue::decode(record).map_err(|error| Fatal(format!("a record in the store does not decode: {error}")))
-}
-
-fn filters(request: &RangeRequest) -> bool {
-    request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0
-}
-
-fn passes(request: &RangeRequest, modified: i64, created: i64) -> bool {
-    let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    within(modified, request.min_mod_revision, request.max_mod_revision)
-        && within(created, request.min_create_revision, request.max_create_revision)
-}
-
-/// Sorts the response. As in etcd, a sort target without an order sorts in ascending order, but
-/// only after the limit was applied. Equal records stay in key order in both directions.
-fn sort(request: &RangeRequest, taken: &mut [KeyValue]) {
-    let (order, target) = (request.sort_order(), request.sort_target());
-    if order == SortOrder::None && target == SortTarget::Key {
-        return;
-    }
-    let ascending: fn(&KeyValue, &KeyValue) -> Ordering = match target {
-        SortTarget::Key => |a, b| a.key.cmp(&b.key),
-        SortTarget::Version => |a, b| a.version.cmp(&b.version),
-        SortTarget::Create => |a, b| a.create_revision.cmp(&b.create_revision),
-        SortTarget::Mod => |a, b| a.mod_revision.cmp(&b.mod_revision),
-        SortTarget::Value => |a, b| a.value.cmp(&b.value),
-    };
-    match order {
-        SortOrder::Descend => taken.sort_by(|a, b| ascending(b, a)),
-        SortOrder::None | SortOrder::Ascend => taken.sort_by(ascending),
-    }
 }

@@ -155,7 +155,7 @@ async fn a_full_store_keeps_nobody_from_ending_what_they_have() {
     let refused = next.acquire("another", Some(0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "nothing new is begun: {refused:?}");
 
-    let beat = BeatRequest { sessions: vec![holder.session], report: false };
+    let beat = BeatRequest { sessions: vec![holder.session], ..Default::default() };
     let mut sessions = SessionsClient::new(holder.channel.clone());
     let mut answers = sessions.keep_alive(tokio_stream::once(beat)).await.unwrap().into_inner();
     assert_eq!(answers.message().await.unwrap().unwrap().beats[0].ttl, 600, "it is renewed");

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod bulk_work;
 mod discovery;
 mod dns;
 mod elections;
@@ -13,6 +14,7 @@ mod locks;
 mod metrics;
 mod primitives;
 mod registry;
+mod responses;
 mod sessions;
 mod tls;
 mod users;

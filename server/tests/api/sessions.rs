@@ -46,7 +46,7 @@ impl Client {
     }
 
     async fn beat(&mut self, sessions: Vec<i64>) -> Vec<Beat> {
-        self.sessions.beat(BeatRequest { sessions, report: false }).await.unwrap().into_inner().beats
+        self.sessions.beat(BeatRequest { sessions, ..Default::default() }).await.unwrap().into_inner().beats
     }
 
     async fn get(&mut self, session: i64) -> GetSessionResponse {
@@ -253,13 +253,13 @@ async fn sessions_are_the_clusters_whichever_member_is_asked() {
     let beats = tokio_stream::wrappers::ReceiverStream::new(told);
     let mut answers = clients[2].sessions.keep_alive(beats).await.unwrap().into_inner();
     for _ in 0..3 {
-        tell.send(BeatRequest { sessions: vec![session.id], report: false }).await.unwrap();
+        tell.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
         let answer = tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().unwrap();
         assert_eq!((answer.beats[0].session, answer.beats[0].ttl), (session.id, 60));
     }
     let close = CloseSessionRequest { session: session.id };
     assert!(clients[1].sessions.close(close).await.unwrap().into_inner().closed);
-    tell.send(BeatRequest { sessions: vec![session.id], report: false }).await.unwrap();
+    tell.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
     let answer = tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().unwrap();
     assert_eq!((answer.beats[0].ttl, answer.beats[0].ended.as_ref().unwrap().how()), (0, How::Closed));
     drop(tell);
@@ -273,8 +273,11 @@ async fn what_is_asked_wrongly_is_refused_with_a_reason() {
     let open = OpenSessionRequest { ttl: 0, ..OpenSessionRequest::default() };
     let refused = client.sessions.open(open).await.unwrap_err();
     assert_eq!(because(&refused), (Code::InvalidArgument, "TTL_OUT_OF_RANGE".into()));
-    let refused =
-        client.sessions.beat(BeatRequest { sessions: vec![1; 10_001], report: false }).await.unwrap_err();
+    let refused = client
+        .sessions
+        .beat(BeatRequest { sessions: vec![1; 10_001], ..Default::default() })
+        .await
+        .unwrap_err();
     assert_eq!(because(&refused), (Code::InvalidArgument, "INVALID".into()));
 }
 

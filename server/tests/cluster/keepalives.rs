@@ -143,7 +143,7 @@ async fn ask(channel: Channel, service: &str, lease: i64) -> Answer {
             told.await.unwrap_or_else(Answer::from)
         }
         _ => match SessionsClient::new(channel)
-            .beat(BeatRequest { sessions: vec![lease], report: false })
+            .beat(BeatRequest { sessions: vec![lease], ..Default::default() })
             .await
         {
             Ok(told) => Answer::Ttl(told.into_inner().beats[0].ttl),

@@ -150,8 +150,9 @@ async fn on_one_stream(channel: &Channel, stream: &mut Option<Stream>, id: i64) 
 }
 
 async fn beat(channel: &Channel, id: i64) -> Result<i64, Answer> {
-    let told =
-        SessionsClient::new(channel.clone()).beat(BeatRequest { sessions: vec![id], report: false }).await;
+    let told = SessionsClient::new(channel.clone())
+        .beat(BeatRequest { sessions: vec![id], ..Default::default() })
+        .await;
     Ok(told.map_err(refusal)?.into_inner().beats[0].ttl)
 }
 

@@ -359,3 +359,26 @@ async fn a_lease_left_alone_ends_in_its_time_though_leaders_are_killed_too_soon_
     );
     assert!(ended <= due.max(led) + LATE_MAX, "a change of leader gave it more time");
 }
+
+#[tokio::test]
+async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
+    let _machine = crate::MACHINE.read().await;
+    let server = Server::start();
+    let mut client = Client::connect(&server).await;
+    let mut ends = client.watch_ends("a", "z").await;
+    for (id, key) in [(1, "renewed"), (2, "abandoned")] {
+        client.grant(id, 4).await;
+        client.put(key.into(), id).await;
+    }
+
+    server.freeze();
+    let stall = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        server.go_on();
+    };
+    let (ttl, ()) = tokio::join!(client.keep_alive(1), stall);
+
+    assert_eq!(ttl, 4);
+    let ended = ends.message().await.unwrap().unwrap().events;
+    assert_eq!(ended[0].kv.as_ref().unwrap().key, "abandoned");
+}

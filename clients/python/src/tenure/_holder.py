@@ -187,7 +187,7 @@ class HolderSession(Session):
 
     async def _beat(self) -> float:
         known = max(self.report_revision, self.greatest_token)
-        request = {"sessions": [self.id], "report": True}
+        request = {"sessions": [self.id], "report": True, "known_revision": max(known, 1)}
         response = await self.cluster.once("/v1/sessions/beat", request, self.deadline.attempt)
         if not response.get("beats"):
             raise Fault("the response contains no renewal", True)

@@ -62,15 +62,11 @@ impl Backlog {
             .find_map(|pending| pending.batch.find(place).cloned())
     }
 
-    /// Returns the latest change of every place in `from <= place < to`, in order.
-    pub fn records(&self, from: Place, to: Place) -> Vec<(Place, Option<Bytes>)> {
-        let mut records = Vec::new();
-        for pending in &self.batches {
-            if pending.span.is_some_and(|(first, last)| first < to && from <= last) {
-                records.extend_from_slice(pending.batch.between(from, to));
-            }
-        }
-        last_of_each(records)
+    /// Returns the batches that may change a place in `from <= place < to`, the oldest first.
+    pub fn overlapping(&self, from: Place, to: Place) -> Vec<Arc<Batch>> {
+        let overlaps =
+            |pending: &&Pending| pending.span.is_some_and(|(first, last)| first < to && from <= last);
+        self.batches.iter().filter(overlaps).map(|pending| Arc::clone(&pending.batch)).collect()
     }
 
     /// Returns the latest change of every key that starts with `prefix`, in order.

@@ -87,6 +87,24 @@ impl Batch {
     }
 }
 
+/// Writes for [`super::Store::write_prepared`].
+pub struct Prepared(Batch);
+
+impl Prepared {
+    pub fn new(writes: Vec<Write>) -> Prepared {
+        Prepared(Batch::new(writes, Bytes::new()))
+    }
+
+    pub(super) fn complete(self, meta: Vec<Write>, applied: Bytes) -> Batch {
+        let Prepared(first) = self;
+        let last = Batch::new(meta, applied);
+        assert!(last.records.is_empty(), "all records are prepared");
+
+        let meta = last_of_each([first.meta, last.meta].concat());
+        Batch { records: first.records, meta, applied: last.applied, bytes: first.bytes + last.bytes }
+    }
+}
+
 /// Sorts by key and keeps only the last value of each.
 pub(super) fn last_of_each<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
     if !items.is_sorted_by(|left, right| left.0 < right.0) {

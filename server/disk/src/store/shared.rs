@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use tenure_state::{Fatal, Place};
 
 use super::backlog::Backlog;
-use super::batch::Batch;
+use super::batch::{Batch, last_of_each};
 use super::directory::Directory;
 use super::engine::Engine;
 use super::options::StoreOptions;
@@ -136,10 +136,13 @@ impl Shared {
         let state = self.state.lock();
         state.engine.health()?;
         // Taken under one lock: a later view could show a drop that this backlog does not contain.
-        let pending = state.backlog.records(from, to);
+        let batches = state.backlog.overlapping(from, to);
         let view = state.engine.view();
         let engine = Arc::clone(&state.engine);
         drop(state);
+
+        let pending =
+            last_of_each(batches.iter().flat_map(|batch| batch.between(from, to)).cloned().collect());
         Ok(Scan::new(engine, &view, pending, from, to))
     }
 

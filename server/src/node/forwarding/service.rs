@@ -219,7 +219,7 @@ impl Proposing {
         let mut busy = Vec::new();
         for (payload, position) in batch.payloads.into_iter().zip(0..) {
             let number = self.trailer(&payload)?;
-            let Ok(held) = self.parts.writer.hold(payload.len()) else {
+            let Ok(held) = self.parts.writer.hold(Proposal(payload.clone())) else {
                 busy.push(number);
                 continue;
             };

@@ -45,7 +45,7 @@ fn names(sent: &[(Vec<u8>, u64)]) -> Vec<&str> {
 }
 
 fn reply(index: u64) -> Reply {
-    Reply { answer: Ok(Response::MemberPublished), revision: Revision(1), index }
+    Reply { answer: Ok(Response::MemberPublished), revision: Revision(1), index, deferred: None }
 }
 
 fn index(told: &mut oneshot::Receiver<Outcome>) -> Option<Result<u64, Unavailable>> {

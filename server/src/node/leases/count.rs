@@ -6,11 +6,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{ExpiredLease, LeaseCheckpoint, LeaseExpire, LeaseRemaining};
-use tenure_state::{Checkpoint, Effect, LeaseId, Lessor, Millis, Pace, Response};
+use tenure_state::{Checkpoint, Count, Effect, LeaseId, Lessor, Millis, Pace, Response};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::MissedTickBehavior;
 
 use super::replication::reports::collect_reports;
+use super::stalls::{Stalls, TICK};
 use super::{Leases, command};
+use crate::bulk;
 use crate::clock::Clock;
 use crate::metrics::Meters;
 use crate::peers::Peers;
@@ -34,6 +37,7 @@ const RETRY: Duration = Duration::from_millis(500);
 /// must lock the lessor first.
 pub struct SharedLessor {
     pub(super) lessor: Mutex<Lessor>,
+    stalls: Mutex<Stalls>,
     view: Arc<View>,
     clock: Arc<dyn Clock>,
     /// Wakes the count task when the next deadline may have become earlier.
@@ -49,7 +53,8 @@ impl SharedLessor {
     pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
         let lessor = Mutex::new(Lessor::new(Pace::default()));
         let (nearer, settled) = (Notify::new(), Notify::new());
-        let counting = SharedLessor { lessor, view, clock, nearer, settled, meters };
+        let counting =
+            SharedLessor { lessor, stalls: Mutex::default(), view, clock, nearer, settled, meters };
         counting.restored();
         counting
     }
@@ -93,6 +98,19 @@ impl SharedLessor {
         }
     }
 
+    /// See [`Stalls::stalled_since`].
+    pub(super) fn stalled_since(&self) -> Option<Millis> {
+        self.stalls.lock().stalled_since(self.now())
+    }
+
+    fn demote(&self) {
+        *self.stalls.lock() = Stalls::default();
+        if let Some(count) = self.lessor.lock().demote() {
+            bulk::discard(count);
+        }
+        self.settled.notify_waiters();
+    }
+
     pub(super) fn now(&self) -> Millis {
         Millis(self.clock.now_ms())
     }
@@ -103,17 +121,20 @@ impl SharedLessor {
 pub async fn count(leases: Leases, consensus: Consensus, peers: Peers) {
     let mut leadership = consensus.leadership();
     let mut turns = Arc::new(Semaphore::new(1));
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let now = *leadership.borrow_and_update();
         if !now.here {
-            leases.counting.lessor.lock().demote();
-            leases.counting.settled.notify_waiters();
+            leases.counting.demote();
             if leadership.changed().await.is_err() {
                 return;
             }
             continue;
         }
         if leases.counting.lessor.lock().term() != Some(now.term) {
+            leases.counting.demote();
             if !promote(&leases, &consensus, &peers, now.term).await {
                 // Either the leadership is lost, which the next iteration will notice, or a retry
                 // may succeed.
@@ -127,6 +148,7 @@ pub async fn count(leases: Leases, consensus: Consensus, peers: Peers) {
         tokio::select! {
             biased;
             changed = leadership.changed() => if changed.is_err() { return },
+            _ = ticks.tick() => leases.counting.stalls.lock().tick(leases.counting.now()),
             () = remove_due(&leases, &turns) => {}
         }
     }
@@ -138,15 +160,23 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     if leases.confirm_here().await.is_err() {
         return false;
     }
-    let followed = *consensus.applied().borrow();
+
+    // Apply stands still meanwhile, so that the count misses no effect.
     let extension_ms = peers.answer_timeout().as_millis() as u64;
-    {
-        // The lessor stays locked, so that an effect newer than this state may be followed twice
-        // but is never missed.
-        let mut lessor = leases.counting.lessor.lock();
-        let machine = leases.view.machine();
-        lessor.promote(term, followed, leases.counting.now(), machine.leases().iter(), extension_ms);
-    }
+    let applied = consensus.applied();
+    let counting = leases.counting.clone();
+    let begun = leases.view.inspect(move |view| {
+        let followed = *applied.borrow();
+        let now = counting.now();
+        let count =
+            Count::new(term, followed, now, view.machine().leases().iter(), extension_ms, &Pace::default());
+
+        *counting.stalls.lock() = Stalls::starting_at(now);
+        counting.lessor.lock().begin(count);
+        followed
+    });
+    let Ok(followed) = begun.await else { return false };
+
     leases.counting.settled.notify_waiters();
     let (counting, consensus, peers) = (leases.counting.clone(), consensus.clone(), peers.clone());
     tokio::spawn(async move { collect_reports(&counting, &consensus, &peers, term, followed).await });
@@ -172,15 +202,22 @@ async fn remove_due(leases: &Leases, turns: &Arc<Semaphore>) {
     }
     let Ok(turn) = turns.clone().acquire_owned().await else { return };
     let now = counting.now();
+    let stalled_since = counting.stalls.lock().stalled_since(now);
+    // A renewal would have to wait until its lease's checkpoint is applied.
+    let may_checkpoint = stalled_since.is_none() && !leases.view.is_apply_delayed();
+
     // No `await` from here on: whatever the lessor returns must be proposed.
     let (term, expired, checkpoints) = {
         let mut lessor = counting.lessor.lock();
         let Some(term) = lessor.term() else { return };
-        let ended = Millis(now.0.saturating_sub(GRACE_MS));
-        (term, lessor.expired(ended, EXPIRIES_AT_ONCE), lessor.checkpoints_due(now, CHECKPOINTS_AT_ONCE))
+        let ended = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
+        let checkpoints_max = if may_checkpoint { CHECKPOINTS_AT_ONCE } else { 0 };
+        (term, lessor.expired(ended, EXPIRIES_AT_ONCE), lessor.checkpoints_due(now, checkpoints_max))
     };
     if !expired.is_empty() || !checkpoints.is_empty() {
         tokio::spawn(propose_due(leases.clone(), term, expired, checkpoints, turn));
+    } else if !may_checkpoint {
+        tokio::time::sleep(TICK).await;
     }
 }
 

@@ -3,7 +3,9 @@
 //! follower never answers from its own records how much time a lease has left.
 
 mod count;
+mod renewal;
 pub mod replication;
+mod stalls;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tenure_grpc::internal::witness_server::WitnessServer;
 use tenure_proto::internal::command::Operation;
-use tenure_proto::internal::{Author, Command, LeaseCheckpoint, LeaseGrant, LeaseRemaining, LeaseRevoke};
-use tenure_state::{LeaseId, Millis, RecordStatus, Refusal, Renewal, Revision, TTL_MAX_S};
+use tenure_proto::internal::{Author, Command, LeaseGrant, LeaseRevoke};
+use tenure_state::{LeaseId, Millis, RecordStatus, Refusal, Revision, TTL_MAX_S};
 use tokio::sync::watch;
 
 pub use count::{SharedLessor, count};
@@ -21,15 +23,17 @@ use super::error::Error;
 use super::forwarding::RemoteLeases;
 use super::read_index::ReadIndex;
 use super::writer::Writer;
+use crate::bulk;
 use crate::ids::LeaseIds;
 use crate::peers::Peers;
-use crate::planted::{self, Bug};
 use crate::raft::{Consensus, LeaderTerm, Leadership, Unavailable, View};
 use replication::broadcast::RenewalBroadcast;
 
 /// Maximum delay before the leader is asked again after a failure. A change of leader ends it
 /// early.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Number of leases or keys that a listing reads in one turn.
+const LISTED_AT_ONCE: usize = 8_192;
 
 /// Remaining time of a lease.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -59,6 +63,8 @@ pub struct Leases {
     read_index: ReadIndex,
     counting: Arc<SharedLessor>,
     broadcast: RenewalBroadcast,
+    consensus: Consensus,
+    peers: Peers,
     elsewhere: RemoteLeases,
     ids: Arc<LeaseIds>,
     leadership: watch::Receiver<Leadership>,
@@ -86,13 +92,15 @@ impl Leases {
         let Parts { view, writer, read_index, counting, consensus, peers, ids, timeout, ttl_min_s } = parts;
         let leadership = consensus.leadership();
         let elsewhere = RemoteLeases::new(peers.clone(), leadership.clone(), peers.answer_timeout(), timeout);
-        let broadcast = RenewalBroadcast::new(counting.clone(), consensus, peers);
+        let broadcast = RenewalBroadcast::new(counting.clone(), consensus.clone(), peers.clone());
         Leases {
             view,
             writer,
             read_index,
             counting,
             broadcast,
+            consensus,
+            peers,
             elsewhere,
             ids,
             leadership,
@@ -121,12 +129,17 @@ impl Leases {
 
     /// Returns the gRPC service with which this member, as a voter, answers leaders.
     pub fn replica_service(&self) -> WitnessServer<replication::Service> {
-        self.broadcast.service()
+        replication::Service::server(
+            self.counting.clone(),
+            self.consensus.clone(),
+            self.read_index.clone(),
+            self.peers.clone(),
+        )
     }
 
     /// Runs the task with which the leader sends renewals to the voters.
     pub async fn broadcast(self) {
-        self.broadcast.run().await
+        tokio::join!(self.broadcast.clone().run(), self.broadcast.sync_own_records());
     }
 
     /// Returns the quality of this member's records of renewals.
@@ -190,94 +203,29 @@ impl Leases {
         Attempts { leadership: self.leadership.clone(), counting: self.counting.clone(), until }
     }
 
-    /// Renews leases as the leader. Returns `None` for each lease that has to wait for something.
-    pub(super) async fn renew_here(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
-        let asked_at = self.counting.now();
-        self.counted().await?;
-        if !planted::is(Bug::RenewUnproven) {
-            self.prove(ids).await?;
+    /// Waits until this member has applied `revision`, and every committed entry that revokes one of
+    /// these leases or their grants.
+    pub(super) async fn reach_revocations(
+        &self,
+        ids: &[LeaseId],
+        revision: Revision,
+    ) -> Result<(), Unavailable> {
+        // A member whose disk hangs would keep a session alive without ever reporting its new grants.
+        if self.consensus.health().borrow().hung_disk.is_some() {
+            return Err(Unavailable::TimedOut);
         }
-        let mut lessor = self.counting.lessor.lock();
-        let now = self.counting.now();
-        let renewals = ids.iter().map(|id| match lessor.renew(*id, asked_at, now) {
-            Renewal::Renewed { ttl_s } => Some(ttl_s),
-            Renewal::Unknown => Some(0),
-            Renewal::Leaving | Renewal::ForgetCheckpoint { .. } | Renewal::NotLeader => None,
-        });
-        let renewals: Vec<Option<i64>> = renewals.collect();
-        drop(lessor);
-        self.count_renewed(&renewals);
-        Ok(renewals)
-    }
 
-    /// Renews leases as the leader. Waits until pending removals have an outcome and the log has
-    /// reset checkpoints to the full TTL.
-    pub(super) async fn renew_patiently_here(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
-        let asked_at = self.counting.now();
-        let patient = async {
-            self.counted().await?;
-            self.prove(ids).await?;
-            let mut ttls = vec![None; ids.len()];
-            loop {
-                let settled = self.counting.settled.notified();
-                match self.renew_what_can_be(ids, &mut ttls, asked_at) {
-                    Wait::Nothing => {
-                        self.count_renewed(&ttls);
-                        return Ok(ttls.into_iter().flatten().collect());
-                    }
-                    // The proof belongs to another term.
-                    Wait::Count => return Err(Unavailable::LeaderChanged.into()),
-                    Wait::Checkpoints(leases) => self.forget_checkpoints(leases).await?,
-                    Wait::Removals => settled.await,
-                }
-            }
-        };
-        tokio::time::timeout(self.timeout, patient).await.unwrap_or(Err(Unavailable::TimedOut.into()))
-    }
+        let index = match self.attempts().leader() {
+            Leader::Here => replication::last_revocation_here(&self.consensus, &self.read_index, ids).await,
+            Leader::There(leader) => replication::last_revocation_at(&self.peers, leader.member, ids).await,
+            Leader::Nobody => Err(Unavailable::NoLeader),
+        }?;
 
-    /// Proves that this member leads, and has a majority record that these leases may be renewed.
-    /// Both start after this call and must be complete before a renewal counts.
-    async fn prove(&self, ids: &[LeaseId]) -> Result<(), Error> {
-        let told = async { Ok(self.broadcast.tell(ids).await?) };
-        tokio::try_join!(self.confirm_here(), told)?;
+        let mut applied = self.consensus.applied();
+        while *applied.borrow_and_update() < index || self.view.machine().revision() < revision {
+            applied.changed().await.map_err(|_| Unavailable::Stopped)?;
+        }
         Ok(())
-    }
-
-    fn count_renewed(&self, ttls: &[Option<i64>]) {
-        let renewed = ttls.iter().filter(|ttl| ttl.is_some_and(|ttl_s| ttl_s > 0)).count();
-        self.counting.meters.leases.renewed(renewed);
-    }
-
-    /// Renews the leases that have no TTL yet, and returns what the others wait for.
-    fn renew_what_can_be(&self, ids: &[LeaseId], ttls: &mut [Option<i64>], asked_at: Millis) -> Wait {
-        let (mut remembered, mut leaving) = (Vec::new(), false);
-        let mut lessor = self.counting.lessor.lock();
-        let now = self.counting.now();
-        for (id, ttl) in ids.iter().zip(ttls).filter(|(_, ttl)| ttl.is_none()) {
-            match lessor.renew(*id, asked_at, now) {
-                Renewal::Renewed { ttl_s } => *ttl = Some(ttl_s),
-                Renewal::Unknown => *ttl = Some(0),
-                Renewal::Leaving => leaving = true,
-                Renewal::ForgetCheckpoint { epoch, ttl_s } => {
-                    remembered.push(LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s });
-                }
-                Renewal::NotLeader => return Wait::Count,
-            }
-        }
-        match (remembered.is_empty(), leaving) {
-            (false, _) => Wait::Checkpoints(remembered),
-            (true, true) => Wait::Removals,
-            (true, false) => Wait::Nothing,
-        }
-    }
-
-    /// Resets the checkpoints of these leases to the full TTL. Uses one log entry for all, because
-    /// many leases are renewed at once after a change of leader or a long silence.
-    async fn forget_checkpoints(&self, leases: Vec<LeaseRemaining>) -> Result<(), Error> {
-        let term = self.counting.lessor.lock().term().ok_or(Unavailable::LeaderChanged)?;
-        let operation = Operation::LeaseCheckpoint(LeaseCheckpoint { term, leases });
-        self.writer.write_as_leader(command(operation)).await?;
-        self.confirm_here().await
     }
 
     /// Proves that this member leads, with a proof that starts after this call. Waits until all
@@ -323,19 +271,36 @@ impl Leases {
                 break remaining;
             }
         };
-        let machine = self.view.machine();
-        machine.access(author)?.time_to_live(id, with_keys, machine.leases())?;
-        let revision = machine.revision();
-        let (Some(lease), Some(remaining_s)) = (machine.leases().get(id), remaining) else {
-            return Ok((None, revision));
+
+        let author = author.cloned();
+        let describe = move |view: &View| {
+            let machine = view.machine();
+            machine.access(author.as_ref())?.time_to_live(id, with_keys, machine.leases())?;
+
+            let left = machine.leases().get(id).zip(remaining).map(|(lease, remaining_s)| TimeToLive {
+                granted_s: lease.ttl_s,
+                remaining_s: remaining_s.min(lease.ttl_s),
+                keys: lease
+                    .keys
+                    .iter()
+                    .take_while(|_| with_keys)
+                    .map(|key| Bytes::copy_from_slice(key))
+                    .collect(),
+            });
+            Ok((left, machine.revision()))
         };
-        let keys = if with_keys {
-            lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect()
-        } else {
-            Vec::new()
-        };
-        let left = TimeToLive { granted_s: lease.ttl_s, remaining_s: remaining_s.min(lease.ttl_s), keys };
-        Ok((Some(left), revision))
+
+        if !with_keys {
+            return describe(&self.view);
+        }
+
+        // A large entry detaches keys from their leases before its revision is visible.
+        if let Some(_paused) = self.view.try_pause()
+            && self.view.machine().leases().get(id).is_none_or(|lease| lease.keys.len() <= LISTED_AT_ONCE)
+        {
+            return describe(&self.view);
+        }
+        self.view.inspect(describe).await?
     }
 
     /// Returns the remaining seconds of a lease as the leader, or `None` if it does not exist.
@@ -363,9 +328,13 @@ impl Leases {
                 Leader::Nobody => Err(Unavailable::NoLeader.into()),
             };
             if let Some(ids) = attempts.settle(answer).await? {
-                let machine = self.view.machine();
-                machine.access(author)?.all_leases(machine.leases())?;
-                return Ok((ids, machine.revision()));
+                let author = author.cloned();
+                let check = move |view: &View| {
+                    let machine = view.machine();
+                    machine.access(author.as_ref())?.all_leases(machine.leases())?;
+                    Ok((ids, machine.revision()))
+                };
+                return self.view.inspect(check).await?;
             }
         }
     }
@@ -374,18 +343,25 @@ impl Leases {
     pub(super) async fn order_here(&self) -> Result<Vec<LeaseId>, Error> {
         self.confirm_here().await?;
         self.counted().await?;
-        let ids = self.counting.lessor.lock().ids_by_deadline();
-        Ok(ids.ok_or(Unavailable::LeaderChanged)?)
-    }
-}
 
-/// Event that renewals must wait for before the next attempt.
-enum Wait {
-    Nothing,
-    /// The leader starts to count the leases' time.
-    Count,
-    Checkpoints(Vec<LeaseRemaining>),
-    Removals,
+        let mut deadlines: Vec<(Millis, LeaseId)> = Vec::with_capacity(self.counting.lessor.lock().len());
+        loop {
+            let after = deadlines.last().map(|(_, id)| *id);
+            let part = self.counting.lessor.lock().deadlines(after, LISTED_AT_ONCE);
+            let part = part.ok_or(Unavailable::LeaderChanged)?;
+            deadlines.extend_from_slice(&part);
+            if part.len() < LISTED_AT_ONCE {
+                break;
+            }
+            bulk::turn().await;
+        }
+
+        let sorted = bulk::run(move || {
+            deadlines.sort_unstable();
+            deadlines.into_iter().map(|(_, id)| id).collect()
+        });
+        Ok(sorted.await.map_err(|_| Unavailable::Stopped)?)
+    }
 }
 
 /// The current leader, as seen from this member.

@@ -1,6 +1,8 @@
 //! Access of a caller at one state, and the permissions that each request needs. Commands, reads
 //! and watches all use these functions, so that no request is judged differently from another.
 
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use tenure_proto::internal::command::Operation;
@@ -8,7 +10,7 @@ use tenure_proto::internal::{Claims, Command};
 
 use super::{AuthRefusal, Rights};
 use crate::change::LeaseId;
-use crate::internal::{is_internal, is_session_record};
+use crate::internal::{self, is_internal, is_session_record};
 use crate::interval::Interval;
 use crate::lease::{Lease, LeaseOwner, Leases};
 
@@ -184,14 +186,36 @@ impl Access<'_> {
             LeaseOwner::Unknown => true,
             LeaseOwner::Internal => false,
         };
-        for key in &lease.keys {
+
+        // A lease may have millions of keys. Usually one permission covers all that are not internal.
+        let bounds = internal::interval();
+        let (start, end) = bounds.as_request();
+        self.client_keys(need, lease, &[], Excluded(start))?;
+        self.client_keys(need, lease, end, Unbounded)?;
+
+        for key in lease.keys.range::<[u8], _>(bounds.bounds()) {
             match need {
-                _ if !is_internal(key) => self.keys(need, key, &[])?,
                 Need::Read if owns => {}
                 Need::Write if !owns => return Err(AuthRefusal::PermissionDenied),
                 Need::Write if is_session_record(key) => {}
                 Need::Read | Need::Write => self.keys(need, key, &[])?,
             }
+        }
+        Ok(())
+    }
+
+    /// Checks the keys of a lease within the bounds, with one lookup per permission that they need.
+    fn client_keys(self, need: Need, lease: &Lease, start: &[u8], end: Bound<&[u8]>) -> Judged {
+        let Access::Limited(_, rights) = self else { return self.any_user() };
+        let first_from = |start: &[u8]| {
+            let key = lease.keys.range::<[u8], _>((Included(start), Unbounded)).next();
+            key.filter(|key| !matches!(end, Excluded(end) if ***key >= *end))
+        };
+
+        let mut next = first_from(start);
+        while let Some(key) = next {
+            self.keys(need, key, &[])?;
+            next = rights.end_of_permission(key, need == Need::Write).and_then(first_from);
         }
         Ok(())
     }

@@ -38,6 +38,12 @@ impl Rights {
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.write.cover(key, range_end)
     }
+
+    /// Returns the first key after a permitted one that is not permitted, if there is any.
+    pub(super) fn end_of_permission(&self, key: &[u8], writes: bool) -> Option<&[u8]> {
+        let spans = if writes { &self.write } else { &self.read };
+        spans.starting_by(key)?.end.as_deref()
+    }
 }
 
 /// All keys from `start` up to `end`, which is excluded. `None` means to the end of the key space.
@@ -82,11 +88,15 @@ impl Spans {
         Spans(united.into())
     }
 
+    /// Returns the last interval that starts at or before the key.
+    fn starting_by(&self, key: &[u8]) -> Option<&Span> {
+        self.0[..self.0.partition_point(|span| &span.start[..] <= key)].last()
+    }
+
     /// Returns whether one of the intervals contains all of the requested one. An empty interval
     /// counts as its key, as in etcd.
     fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let after = self.0.partition_point(|span| &span.start[..] <= key);
-        let Some(span) = after.checked_sub(1).and_then(|at| self.0.get(at)) else { return false };
+        let Some(span) = self.starting_by(key) else { return false };
         let Some(end) = &span.end else { return true };
         match range_end {
             [0] => false,

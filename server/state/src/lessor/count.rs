@@ -2,36 +2,73 @@
 
 use std::collections::BTreeMap;
 
-use super::Millis;
 use super::countdown::Countdown;
 use super::queue::Queue;
+use super::{Millis, Pace, spread};
 use crate::change::LeaseId;
+use crate::lease::Lease;
 
 /// Maximum number of queue entries to examine per call, so that no call takes more than about a
 /// millisecond. If more entries are waiting, [`super::Lessor::next_due`] returns "now".
 pub(super) const LOOKS_MAX: usize = 1_000;
 
 #[derive(Debug)]
-pub(super) struct Count {
-    pub term: u64,
-    pub since: Millis,
-    pub extension_ms: u64,
+pub struct Count {
+    pub(super) term: u64,
+    pub(super) since: Millis,
+    pub(super) extension_ms: u64,
     /// A majority has been asked for its records.
-    pub recalled: bool,
-    pub leases: BTreeMap<LeaseId, Countdown>,
-    pub deadlines: Queue,
-    pub checkpoints: Queue,
+    pub(super) recalled: bool,
+    pub(super) leases: BTreeMap<LeaseId, Countdown>,
+    pub(super) deadlines: Queue,
+    pub(super) checkpoints: Queue,
 }
 
 impl Count {
-    pub fn insert(&mut self, id: LeaseId, mut lease: Countdown) {
+    /// Builds the count of a new leader, which takes long for many leases. See
+    /// [`super::Lessor::promote`].
+    pub fn new<'a>(
+        term: u64,
+        followed: u64,
+        now: Millis,
+        leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>,
+        extension_ms: u64,
+        pace: &Pace,
+    ) -> Count {
+        let mut leases: Vec<(LeaseId, Countdown)> = leases
+            .into_iter()
+            .map(|(id, lease)| {
+                let mut countdown = Countdown::remembered(lease, now, extension_ms, pace);
+                // For a younger lease, members may still know an older one with the same id.
+                countdown.guessed = lease.epoch <= followed;
+                (id, countdown)
+            })
+            .collect();
+        spread::spread(&mut leases, pace);
+
+        let mut count = Count {
+            term,
+            since: now,
+            extension_ms,
+            recalled: false,
+            leases: BTreeMap::new(),
+            deadlines: Queue::default(),
+            checkpoints: Queue::default(),
+        };
+        for (id, lease) in leases {
+            count.insert(id, lease);
+        }
+        count
+    }
+
+    pub(super) fn insert(&mut self, id: LeaseId, mut lease: Countdown) {
         self.deadlines.push(lease.deadline, id);
         lease.queued = Some(lease.deadline);
         queue_checkpoint(&mut self.checkpoints, id, &mut lease);
         self.leases.insert(id, lease);
     }
 
-    pub fn remove(&mut self, id: LeaseId) -> Option<Countdown> {
+    pub(super) fn remove(&mut self, id: LeaseId) -> Option<Countdown> {
         let mut lease = self.leases.remove(&id)?;
         if let Some(due) = lease.queued.take() {
             self.deadlines.remove(due, id);
@@ -44,7 +81,7 @@ impl Count {
 
     /// Shortens a lease to `owed`, the latest time that a majority knows. This is the only place
     /// where a deadline moves forward.
-    pub fn apply_report(&mut self, id: LeaseId, owed: Millis, now: Millis) {
+    pub(super) fn apply_report(&mut self, id: LeaseId, owed: Millis, now: Millis) {
         let guessed = self.leases.get(&id).is_some_and(|lease| lease.guessed && !lease.leaving);
         if guessed && let Some(mut lease) = self.remove(id) {
             lease.reported(owed, self.since, self.extension_ms, now);
@@ -54,7 +91,7 @@ impl Count {
 
     /// Makes a lease due again, but only if it had been returned as expired: the failure may refer
     /// to an earlier lease with the same id.
-    pub fn propose_again(&mut self, id: LeaseId, now: Millis) {
+    pub(super) fn propose_again(&mut self, id: LeaseId, now: Millis) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         if lease.leaving && lease.queued.is_none() {
             lease.queued = Some(now);
@@ -64,7 +101,7 @@ impl Count {
 
     /// Moves the entries of renewed leases from the front of the queue to their place, so that the
     /// front is a real deadline, or an earlier time if there were too many to move at once.
-    pub fn settle_deadlines(&mut self) {
+    pub(super) fn settle_deadlines(&mut self) {
         for _ in 0..LOOKS_MAX {
             let Some((due, id)) = self.deadlines.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease is counted");
@@ -80,7 +117,7 @@ impl Count {
     }
 
     /// Does the same for the queue of checkpoints, which leaving leases are not part of.
-    pub fn settle_checkpoints(&mut self) {
+    pub(super) fn settle_checkpoints(&mut self) {
         for _ in 0..LOOKS_MAX {
             let Some((due, id)) = self.checkpoints.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease is counted");

@@ -17,6 +17,8 @@ pub(super) struct Countdown {
     /// The log may contain a remaining time shorter than the TTL, from which the next leader would
     /// count.
     pub undercut: bool,
+    /// A checkpoint for this epoch was handed out, and may be in the log.
+    pub checkpoint_pending: bool,
     /// The deadline is provisional, counted from this member's election, until a majority has
     /// reported.
     pub guessed: bool,
@@ -39,6 +41,7 @@ impl Countdown {
             owed: deadline,
             leaving: false,
             undercut: false,
+            checkpoint_pending: false,
             guessed: false,
             told: Millis(0),
             mark_s: first_mark_s(ttl_s, pace),
@@ -105,6 +108,7 @@ impl Countdown {
         self.mark_s = next_mark_s(self.ttl_s, remaining_s, pace);
         let worth_it = 0 < remaining_s && remaining_s < self.ttl_s;
         self.undercut |= worth_it;
+        self.checkpoint_pending |= worth_it;
         worth_it.then_some(remaining_s)
     }
 }

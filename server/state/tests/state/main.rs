@@ -9,3 +9,5 @@ mod lessor_leaders;
 mod lessor_model;
 mod properties;
 mod raise;
+mod watchers;
+mod watchers_model;

@@ -30,7 +30,9 @@ async fn only_users_of_a_lock_can_acknowledge_its_revocation() {
     let token = locks.acquire(app.says(acquire)).await.unwrap().into_inner().grants[0].token;
 
     // A user with no other permission renews and follows its own session.
-    let renewed = sessions.beat(app.says(BeatRequest { sessions: vec![session], report: true })).await;
+    let renewed = sessions
+        .beat(app.says(BeatRequest { sessions: vec![session], report: true, known_revision: 0 }))
+        .await;
     assert_eq!(renewed.unwrap().into_inner().beats.remove(0).report.unwrap().acquisitions[0].token, token);
     let follow = FollowSessionRequest { session };
     assert_eq!(sessions.follow(stranger.says(follow)).await.unwrap_err().code(), Code::PermissionDenied);

@@ -13,7 +13,6 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tenure_data::ids::MemberId;
 use tenure_grpc::internal::witness_client::WitnessClient;
-use tenure_grpc::internal::witness_server::WitnessServer;
 use tenure_proto::internal::{LeaseSync, WitnessRequest, WitnessResponse};
 use tenure_state::{LeaseId, Millis};
 use tokio::sync::Notify;
@@ -21,7 +20,8 @@ use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use super::super::SharedLessor;
-use super::{LEASES_AT_ONCE, Service, to_wire};
+use super::{LEASES_AT_ONCE, to_wire};
+use crate::bulk;
 use crate::node::forwarding::leader_stream::{LeaderStream, questions};
 use crate::node::forwarding::renewals::{RenewalBatch, Renewals};
 use crate::peers::{Lane, Peers};
@@ -73,9 +73,38 @@ impl RenewalBroadcast {
         Ok(own)
     }
 
-    /// Returns the voter's side of this member.
-    pub fn service(&self) -> WitnessServer<Service> {
-        Service::server(self.counting.clone(), self.consensus.clone(), self.peers.clone())
+    /// Keeps this member's records as a voter complete while it leads. They are separate from its
+    /// count as the leader.
+    pub async fn sync_own_records(&self) {
+        loop {
+            tokio::time::sleep(self.peers.answer_timeout() / LOOKS).await;
+            let Ok(leader) = self.record_locally([]) else { continue };
+
+            let resets = self.counting.lessor.lock().record_status().resets;
+            let mut after = self.sync_own_part(leader, resets, None);
+            while after.is_some() {
+                bulk::turn().await;
+                after = self.sync_own_part(leader, resets, after);
+            }
+        }
+    }
+
+    /// Copies the next times from the count to the records. Returns where to continue.
+    fn sync_own_part(&self, leader: LeaderTerm, resets: u64, after: Option<LeaseId>) -> Option<LeaseId> {
+        let applied = *self.consensus.applied().borrow();
+        let mut lessor = self.counting.lessor.lock();
+        let status = lessor.record_status();
+
+        // A later leader may already have sent this member newer times.
+        let leads = lessor.term() == Some(leader.term) && self.consensus.vote() == leader;
+        if !leads || status.complete || status.resets != resets {
+            return None;
+        }
+
+        let now = self.counting.now();
+        let times = lessor.lease_sync(after, LEASES_AT_ONCE, now)?;
+        lessor.apply_sync(resets, applied, &times, times.is_empty(), now);
+        times.last().map(|last| last.id)
     }
 
     /// Runs the task that sends to the voters.
@@ -172,7 +201,6 @@ impl Broadcaster {
         }
         // Without a count there are no times to send.
         let Ok(leader) = self.broadcast.record_locally([]) else { return };
-        self.sync_own_records(leader);
         if self.round.is_none() && self.broadcast.counting.lessor.lock().has_report() {
             self.update_voters(leader);
             self.send_round();
@@ -271,26 +299,6 @@ impl Broadcaster {
             settle(round.waiting, Ok(()));
         } else {
             self.broadcast.batch.lock().add_again(round.waiting);
-        }
-    }
-
-    /// Completes this member's records as a voter, which are separate from its count as the leader.
-    fn sync_own_records(&self, leader: LeaderTerm) {
-        let RenewalBroadcast { counting, consensus, .. } = &self.broadcast;
-        let (mut begun, mut after) = (None, None);
-        loop {
-            let applied = *consensus.applied().borrow();
-            let mut lessor = counting.lessor.lock();
-            let (standing, now) = (lessor.record_status(), counting.now());
-            // A later leader may already have sent this member newer times.
-            let leads = lessor.term() == Some(leader.term) && consensus.vote() == leader;
-            if !leads || standing.complete || begun.is_some_and(|resets| resets != standing.resets) {
-                return;
-            }
-            begun = Some(standing.resets);
-            let Some(sync) = lessor.lease_sync(after, LEASES_AT_ONCE, now) else { return };
-            after = sync.last().map(|last| last.id);
-            lessor.apply_sync(standing.resets, applied, &sync, after.is_none(), now);
         }
     }
 }

@@ -11,11 +11,13 @@
 
 pub mod broadcast;
 pub mod reports;
+mod revocations;
 mod service;
 
 use tenure_proto::internal::LeaseLasting;
 use tenure_state::{LeaseId, MaxRemaining};
 
+pub use revocations::{last_revocation_at, last_revocation_here};
 pub use service::Service;
 
 /// Maximum number of leases per message, so that the lessor is never locked for long.

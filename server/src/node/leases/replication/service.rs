@@ -7,12 +7,16 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tenure_grpc::internal::witness_server::{Witness, WitnessServer};
-use tenure_proto::internal::{RecallRequest, RecallResponse, WitnessRequest, WitnessResponse};
+use tenure_proto::internal::{
+    LastRevocationRequest, LastRevocationResponse, RecallRequest, RecallResponse, WitnessRequest,
+    WitnessResponse,
+};
 use tenure_state::{LeaseId, Lessor};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::SharedLessor;
-use super::{LEASES_AT_ONCE, from_wire, to_wire};
+use super::{LEASES_AT_ONCE, from_wire, last_revocation_here, to_wire};
+use crate::node::read_index::ReadIndex;
 use crate::peers::Peers;
 use crate::raft::{Consensus, LeaderTerm};
 
@@ -21,6 +25,7 @@ use crate::raft::{Consensus, LeaderTerm};
 pub struct Service {
     counting: Arc<SharedLessor>,
     consensus: Consensus,
+    read_index: ReadIndex,
     peers: Peers,
     /// Number of streams that each caller has started. Only the latest counts, because messages on
     /// an earlier one may be older than the current records.
@@ -30,8 +35,13 @@ pub struct Service {
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Service {
-    pub fn server(counting: Arc<SharedLessor>, consensus: Consensus, peers: Peers) -> WitnessServer<Service> {
-        WitnessServer::new(Service { counting, consensus, peers, streams: Arc::default() })
+    pub fn server(
+        counting: Arc<SharedLessor>,
+        consensus: Consensus,
+        read_index: ReadIndex,
+        peers: Peers,
+    ) -> WitnessServer<Service> {
+        WitnessServer::new(Service { counting, consensus, read_index, peers, streams: Arc::default() })
     }
 
     /// Locks and returns the lessor if this member's vote is for that leadership. The vote may
@@ -91,6 +101,18 @@ impl Witness for Service {
         let service = self.clone();
         let answers = request.into_inner().map(move |said| service.record(caller, stream, &said?));
         Ok(Response::new(Box::pin(answers)))
+    }
+
+    async fn last_revocation(
+        &self,
+        request: Request<LastRevocationRequest>,
+    ) -> Result<Response<LastRevocationResponse>, Status> {
+        self.peers.caller(request.metadata())?;
+        let ids: Vec<LeaseId> = request.into_inner().leases.into_iter().map(LeaseId).collect();
+
+        let index = last_revocation_here(&self.consensus, &self.read_index, &ids).await;
+        let index = index.map_err(|_| Status::unavailable("tenure: this member is not the leader"))?;
+        Ok(Response::new(LastRevocationResponse { index }))
     }
 
     type RecallStream = Answers<RecallResponse>;

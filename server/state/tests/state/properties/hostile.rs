@@ -10,7 +10,9 @@ use tenure_proto::etcdserverpb::{RequestOp, TxnRequest, WatchCreateRequest, Watc
 use tenure_proto::internal::Command;
 use tenure_proto::internal::command::Operation;
 use tenure_state::solo::{Settings, Solo};
-use tenure_state::{Scan, Step, check, level, txn};
+use tenure_state::{Effort, Scan, check, level, txn};
+
+use super::steps;
 
 /// Applies a command and everything that follows from it. The test fails by a panic.
 fn survive(solo: &mut Solo, command: &Command) {
@@ -37,22 +39,18 @@ fn ask(solo: &Solo, command: &Command) {
     let _ = check::txn(request, 128);
     if txn::is_read_only(request) {
         let at_once = txn::read(solo.machine(), request, solo.memory()).unwrap();
-        let in_steps = txn::Reads::new(solo.machine(), request, solo.memory()).unwrap().map(|mut reads| {
-            while reads.step(solo.machine(), solo.memory(), 1).unwrap() == Step::More {}
-            reads.finish()
-        });
+        let in_steps = steps::read_txn(request, solo.machine(), solo.memory());
         assert_eq!(at_once, in_steps);
     }
     for op in request.success.iter().chain(&request.failure) {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
         let _ = check::range(range);
         let at_once = solo.machine().range(range, solo.memory()).unwrap();
-        let Ok(mut scan) = Scan::new(range, solo.machine()) else {
+        let Ok(scan) = Scan::new(range, solo.machine()) else {
             assert!(at_once.is_err());
             continue;
         };
-        while scan.step(solo.machine(), solo.memory(), 1).unwrap() != Step::Done {}
-        assert_eq!(at_once.unwrap(), scan.finish(), "in steps and at once");
+        assert_eq!(at_once.unwrap(), steps::read(scan, solo.machine(), solo.memory(), Effort(1)).0);
     }
 }
 

@@ -4,4 +4,5 @@ mod duplicates;
 mod history;
 mod hostile;
 mod naive;
+mod steps;
 mod twins;

@@ -1,7 +1,5 @@
 //! Delivery to watchers: etcd's rules for a watch stream and those of the hub, one test per rule.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -4,8 +4,6 @@
 //! events that the model expects: ordered, unique, complete, and in whole revisions. A stream that
 //! was not woken must have nothing to pull.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Tests of watches and recipes at sizes where the server works in steps or on other threads.
-#![allow(clippy::unwrap_used)]
-
 use futures::{StreamExt, stream};
 use prost::Message;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;

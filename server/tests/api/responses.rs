@@ -1,6 +1,5 @@
 //! Tests large responses through a running member: their content by each protocol, their limit, and
 //! clients that do not read them.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_harness::{Launch, Server, http};
-use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
+use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_tungstenite::WebSocketStream;
 use tonic::Code;
@@ -143,4 +142,16 @@ async fn stalled_websocket_loses_its_response() {
 
     displace_stalled_client(&server).await;
     assert!(stalled.next().await.unwrap().is_err());
+}
+
+#[tokio::test]
+async fn deletion_whose_previous_values_cannot_be_sent_deletes_nothing() {
+    let server = start("--max-response-bytes=2MiB").await;
+    let mut kv = connect(&server).await;
+
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
+    assert_eq!(kv.delete_range(delete).await.err().unwrap().code(), Code::ResourceExhausted);
+
+    let keys = kv.range(RangeRequest { keys_only: true, ..list() }).await.unwrap().into_inner();
+    assert_eq!(keys.kvs.len(), usize::from(KEYS));
 }

@@ -1,0 +1,125 @@
+//! Tests renewals while apply is behind, as it is during a large entry, and large entries themselves.
+
+use std::sync::mpsc;
+
+use tenure_proto::etcdserverpb::request_op::Request;
+use tenure_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use tenure_proto::internal::Command;
+use tenure_proto::internal::command::Operation;
+use tenure_state::{LeaseId, Response};
+
+use super::{put, simulate};
+use crate::member::Desk;
+use crate::trio::Trio;
+
+/// Runs a call on a member. Returns `None` if it has not ended after 300 simulated milliseconds.
+fn call<F>(trio: &mut Trio, member: usize, call: impl FnOnce(Desk) -> F) -> Option<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let (respond, response) = mpsc::sync_channel(1);
+    let call = call(trio.members[member].desk().unwrap());
+    trio.spawn(member, |_| async move { drop(respond.send(call.await)) }).unwrap();
+
+    trio.live(300);
+    response.try_recv().ok()
+}
+
+fn grant(trio: &mut Trio, member: usize, ttl_s: i64) -> LeaseId {
+    call(trio, member, |desk| async move { desk.leases.grant(None, 0, ttl_s).await.unwrap().0 }).unwrap()
+}
+
+fn renew(trio: &mut Trio, member: usize, lease: LeaseId) -> Option<i64> {
+    call(trio, member, |desk| async move { desk.leases.renew_patiently(&[lease]).await.unwrap()[0] })
+}
+
+fn can_report(trio: &mut Trio, member: usize, session: LeaseId, known_revision: i64) -> bool {
+    let report = |desk: Desk| async move { desk.store.for_reports(&[session], known_revision).await.is_ok() };
+    call(trio, member, report) == Some(true)
+}
+
+fn write(trio: &mut Trio, member: usize, operation: Operation) -> tenured::node::Written {
+    let command = Command { operation: Some(operation), ..Command::default() };
+    call(trio, member, |desk| async move { desk.writer.write(command).await.unwrap() }).unwrap()
+}
+
+fn puts(keys: impl IntoIterator<Item = String>, lease: i64) -> Operation {
+    let put =
+        |key: String| Request::RequestPut(PutRequest { key: key.into(), lease, ..PutRequest::default() });
+    let success = keys.into_iter().map(|key| RequestOp { request: Some(put(key)) }).collect();
+    Operation::Txn(TxnRequest { success, ..TxnRequest::default() })
+}
+
+#[test]
+fn renewals_and_reports_continue_while_no_member_applies() {
+    simulate(|trio, members @ [leader, ..]| {
+        let checkpointed = grant(trio, leader, 10);
+        trio.live(5_500);
+        let lease = grant(trio, leader, 3);
+        let views = members.map(|member| trio.members[member].desk().unwrap().view);
+        assert!(views[0].machine().leases().get(checkpointed).unwrap().remembered_s() < 10);
+
+        let _paused = views.each_ref().map(|view| view.try_pause().unwrap());
+        let unapplied = trio.send(leader, put());
+        for member in members.repeat(2) {
+            assert_eq!(renew(trio, member, lease), Some(3));
+            assert_eq!(renew(trio, member, checkpointed), Some(10));
+            assert!(can_report(trio, member, lease, 1));
+        }
+        assert!(unapplied.try_recv().is_err());
+    });
+}
+
+#[test]
+fn leader_that_lags_respects_grants_and_revocations_that_a_follower_acknowledged() {
+    simulate(|trio, [leader, follower, _]| {
+        let revoked = grant(trio, leader, 30);
+        let view = trio.members[leader].desk().unwrap().view;
+        let paused = view.try_pause().unwrap();
+
+        let granted = grant(trio, follower, 30);
+        call(trio, follower, |desk| async move { desk.leases.revoke(None, revoked).await.unwrap() }).unwrap();
+        assert_eq!(renew(trio, follower, revoked), None);
+        assert_eq!(renew(trio, follower, granted), None);
+
+        drop(paused);
+        assert_eq!(renew(trio, follower, revoked), Some(0));
+        assert_eq!(renew(trio, follower, granted), Some(30));
+    });
+}
+
+#[test]
+fn report_of_a_lagging_member_misses_no_notice_and_no_known_revision() {
+    simulate(|trio, [leader, follower, _]| {
+        let notified = grant(trio, leader, 30);
+        let other = grant(trio, leader, 30);
+        let view = trio.members[follower].desk().unwrap().view;
+        let paused = view.try_pause().unwrap();
+
+        let revision = write(trio, leader, puts(["/_tenure/notice/a".into()], notified.0)).revision.0;
+        assert!(can_report(trio, follower, other, 1));
+        assert!(!can_report(trio, follower, other, 0));
+        assert!(!can_report(trio, follower, other, revision));
+        assert!(!can_report(trio, follower, notified, 1));
+
+        drop(paused);
+        assert!(can_report(trio, follower, notified, revision));
+    });
+}
+
+#[test]
+fn large_deletion_returns_its_previous_values_after_a_compaction() {
+    simulate(|trio, [leader, follower, _]| {
+        write(trio, follower, puts((0..3_000).map(|number| format!("a{number}")), 0));
+        let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
+        let written = write(trio, follower, Operation::DeleteRange(delete));
+        let compaction = CompactionRequest { revision: written.revision.0, physical: false };
+        write(trio, leader, Operation::Compact(compaction));
+
+        assert!(written.deferred.is_some());
+        let read =
+            call(trio, follower, |desk| async move { desk.reader.complete(None, written).await.unwrap() });
+        let Response::DeleteRange(response) = read.unwrap().response else { panic!("wrong response type") };
+        assert_eq!((response.deleted, response.prev_kvs.len()), (3_000, 3_000));
+    });
+}

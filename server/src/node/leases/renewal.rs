@@ -1,0 +1,154 @@
+//! Renewals at the leader. They wait for a proof of leadership and for a majority's records, but for
+//! apply only if an unapplied entry may concern their own lease.
+
+use std::time::Duration;
+
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{LeaseCheckpoint, LeaseRemaining};
+use tenure_state::{LeaseId, Lessor, Millis, Renewal};
+
+use super::{Leases, command};
+use crate::node::error::Error;
+use crate::planted::{self, Bug};
+use crate::raft::Unavailable;
+
+/// Maximum time that a batch of renewals waits for apply on behalf of some of them.
+const APPLY_WAIT: Duration = Duration::from_millis(10);
+
+/// Renewals whose proof of leadership has succeeded.
+struct Proven<'a> {
+    ids: &'a [LeaseId],
+    /// The TTLs to report, as far as they are decided.
+    ttls: Vec<Option<i64>>,
+    term: u64,
+    arrived_at: Millis,
+    /// Index up to which entries may have been acknowledged before the renewals arrived.
+    read_index: u64,
+}
+
+/// What the undecided renewals wait for.
+#[derive(Default)]
+struct Obstacles {
+    /// This index must be applied.
+    index: Option<u64>,
+    /// These checkpoints must be reset to the full TTL.
+    checkpoints: Vec<LeaseRemaining>,
+    removals: bool,
+}
+
+impl Leases {
+    /// Renews leases as the leader. Returns `None` for each lease that has to wait for something.
+    pub(in crate::node) async fn renew_here(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
+        let mut proven = self.prove(ids).await?;
+
+        if let Some(index) = self.decide(&mut proven)?.index
+            && tokio::time::timeout(APPLY_WAIT, self.read_index.wait_applied(index)).await.is_ok()
+        {
+            self.decide(&mut proven)?;
+        }
+        Ok(proven.ttls)
+    }
+
+    /// Renews leases as the leader, and waits for whatever delays them.
+    pub(in crate::node) async fn renew_patiently_here(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
+        let renew = async {
+            let mut proven = self.prove(ids).await?;
+            loop {
+                let settled = self.counting.settled.notified();
+                let obstacles = self.decide(&mut proven)?;
+
+                if !obstacles.checkpoints.is_empty() {
+                    self.reset_checkpoints(proven.term, obstacles.checkpoints).await?;
+                } else if let Some(index) = obstacles.index {
+                    self.read_index.wait_applied(index).await?;
+                } else if obstacles.removals {
+                    settled.await;
+                } else {
+                    return Ok(proven.ttls.into_iter().flatten().collect());
+                }
+            }
+        };
+        tokio::time::timeout(self.timeout, renew).await.unwrap_or(Err(Unavailable::TimedOut.into()))
+    }
+
+    /// Proves that this member leads, and has a majority record that these leases may be renewed.
+    /// Both start after this call and must be complete before a renewal counts.
+    async fn prove<'a>(&self, ids: &'a [LeaseId]) -> Result<Proven<'a>, Error> {
+        let arrived_at = self.counting.stalled_since().unwrap_or_else(|| self.counting.now());
+        self.counted().await?;
+
+        let term = {
+            let mut lessor = self.counting.lessor.lock();
+            lessor.renewals_arrived(ids, arrived_at, self.counting.now());
+            lessor.term().ok_or(Unavailable::LeaderChanged)?
+        };
+        let mut read_index = 0;
+        if !planted::is(Bug::RenewUnproven) {
+            (read_index, ()) = tokio::try_join!(self.read_index.prove_here(), self.broadcast.tell(ids))?;
+        }
+
+        Ok(Proven { ids, ttls: vec![None; ids.len()], term, arrived_at, read_index })
+    }
+
+    /// Decides the renewals that can be decided now.
+    fn decide(&self, proven: &mut Proven<'_>) -> Result<Obstacles, Unavailable> {
+        let applied = self.read_index.applied();
+        let mut lessor = self.counting.lessor.lock();
+        if lessor.term() != Some(proven.term) {
+            return Err(Unavailable::LeaderChanged);
+        }
+
+        let now = self.counting.now();
+        let mut obstacles = Obstacles::default();
+        let mut renewed = 0;
+        for (id, ttl) in proven.ids.iter().zip(&mut proven.ttls).filter(|(_, ttl)| ttl.is_none()) {
+            if applied < proven.read_index && self.may_be_outdated(&lessor, *id, applied) {
+                obstacles.index = Some(proven.read_index);
+                continue;
+            }
+
+            match lessor.renew(*id, proven.arrived_at, now) {
+                Renewal::Renewed { ttl_s } => {
+                    *ttl = Some(ttl_s);
+                    renewed += 1;
+                }
+                Renewal::Unknown => *ttl = Some(0),
+                Renewal::Leaving => obstacles.removals = true,
+                Renewal::ForgetCheckpoint { epoch, ttl_s } => {
+                    obstacles.checkpoints.push(LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s });
+                }
+                Renewal::NotLeader => return Err(Unavailable::LeaderChanged),
+            }
+        }
+
+        self.counting.meters.leases.renewed(renewed);
+        Ok(obstacles)
+    }
+
+    /// Returns whether an unapplied entry may grant or revoke the lease. A follower that applies
+    /// faster may have acknowledged it already.
+    fn may_be_outdated(&self, lessor: &Lessor, id: LeaseId, applied: u64) -> bool {
+        !lessor.counts(id) || self.consensus.revocations().last(id) > applied
+    }
+
+    /// Resets the checkpoints of these leases to the full TTL. Uses one log entry for all, because
+    /// many leases are renewed at once after a change of leader or a long silence.
+    async fn reset_checkpoints(&self, term: u64, leases: Vec<LeaseRemaining>) -> Result<(), Error> {
+        let operation = Operation::LeaseCheckpoint(LeaseCheckpoint { term, leases: leases.clone() });
+        let at = self.writer.commit_as_leader(command(operation)).await?;
+        if at.term != term {
+            return Err(Unavailable::LeaderChanged.into());
+        }
+
+        let are_all_reset = {
+            let mut lessor = self.counting.lessor.lock();
+            let reset =
+                leases.iter().filter(|lease| lessor.reset_committed(term, LeaseId(lease.id), lease.epoch));
+            reset.count() == leases.len()
+        };
+        if !are_all_reset {
+            self.read_index.wait_applied(at.index).await?;
+        }
+        Ok(())
+    }
+}

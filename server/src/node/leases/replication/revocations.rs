@@ -1,0 +1,29 @@
+//! Finds out how much of the log a member must have applied to know of all revocations of some leases.
+
+use tenure_grpc::internal::witness_client::WitnessClient;
+use tenure_proto::internal::LastRevocationRequest;
+use tenure_state::LeaseId;
+
+use crate::node::read_index::ReadIndex;
+use crate::peers::{Lane, Peers};
+use crate::raft::{Consensus, Unavailable};
+
+/// Returns the index as the leader.
+pub async fn last_revocation_here(
+    consensus: &Consensus,
+    read_index: &ReadIndex,
+    ids: &[LeaseId],
+) -> Result<u64, Unavailable> {
+    let committed = read_index.index_here().await?;
+    let last = ids.iter().map(|id| consensus.revocations().last(*id)).max();
+    Ok(last.unwrap_or(0).min(committed))
+}
+
+/// Requests the index from the leader.
+pub async fn last_revocation_at(peers: &Peers, leader: u64, ids: &[LeaseId]) -> Result<u64, Unavailable> {
+    let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
+    let request = LastRevocationRequest { leases: ids.iter().map(|id| id.0).collect() };
+
+    let response = WitnessClient::new(channel).last_revocation(peers.address(leader, request)).await;
+    Ok(response.map_err(|_| Unavailable::NoLeader)?.into_inner().index)
+}

@@ -1,0 +1,106 @@
+//! Completes reads that are too large for one step: measures them in the index, reserves their
+//! memory, and loads their values on blocking threads.
+
+use std::sync::Arc;
+
+use tenure_proto::etcdserverpb::RangeResponse;
+use tenure_state::{Effort, Fatal, Scan};
+
+use crate::budget::{Budget, Refused, Reservation};
+use crate::node::error::Error;
+use crate::raft::{HistoryGuard, Unavailable, View};
+use crate::{bulk, simulation};
+
+/// Work for one call on a blocking thread, after which other jobs get theirs.
+const LOAD_STEP: Effort = Effort(16 * Effort::STEP.0);
+/// Size in bytes from which an abandoned read is dropped on another thread.
+const DISCARD_BYTES: usize = 1 << 20;
+
+/// The range reads of one request.
+pub(super) struct Scans {
+    view: Arc<View>,
+    history: HistoryGuard,
+    scans: Vec<Scan>,
+}
+
+impl Scans {
+    pub fn new(view: Arc<View>, history: HistoryGuard, scans: Vec<Scan>) -> Scans {
+        Scans { view, history, scans }
+    }
+
+    /// Selects the records, and returns the memory that they need. Fails as soon as that is more
+    /// than the budget can ever grant.
+    pub async fn select(&mut self, budget: Option<&Budget>) -> Result<usize, Error> {
+        let mut bytes = 0;
+        let mut effort = super::FIRST_STEP;
+
+        for scan in &mut self.scans {
+            loop {
+                let is_done = scan.select(self.view.machine_for(&self.history)?.index(), &mut effort);
+                if let Some(budget) = budget {
+                    budget.check(bytes + scan.bytes()).map_err(Refused::from)?;
+                }
+                if is_done {
+                    break;
+                }
+
+                bulk::turn().await;
+                effort = Effort::STEP;
+            }
+            bytes += scan.bytes();
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the responses. Without a budget, the read is the server's own and waits for no memory.
+    pub async fn read(mut self, budget: Option<&Budget>) -> Result<(Vec<RangeResponse>, Reservation), Error> {
+        let bytes = self.select(budget).await?;
+        let reservation = match budget {
+            Some(budget) => budget.reserve(bytes).await?,
+            None => Reservation::default(),
+        };
+
+        let cost = self.scans.iter().map(Scan::load_cost).fold(0, usize::saturating_add);
+        self.scans.iter_mut().for_each(Scan::admit);
+        self.select(None).await?;
+
+        let mut ranges = if cost <= Effort::STEP.0 { self.load()? } else { None };
+        loop {
+            if let Some(ranges) = ranges {
+                return Ok((ranges, reservation));
+            }
+
+            // Renewals read too, and must not queue behind clients' lists.
+            let load = move || self.load().map(|ranges| (self, ranges));
+            let loaded = match budget {
+                None if cost <= LOAD_STEP.0 => simulation::blocking(load).await,
+                _ => bulk::run(load).await,
+            };
+            (self, ranges) = loaded.map_err(|_| Unavailable::Stopped)??;
+        }
+    }
+
+    /// Loads the next records, without the machine's lock. Returns the responses after the last.
+    fn load(&mut self) -> Result<Option<Vec<RangeResponse>>, Error> {
+        let mut effort = LOAD_STEP;
+        let mut fetched = Vec::new();
+        let is_done: Result<bool, Fatal> = self.scans.iter_mut().try_fold(true, |is_done, scan| {
+            Ok(is_done && scan.load(self.view.store(), &mut effort, &mut |record| fetched.push(record))?)
+        });
+
+        // Checked first: records are missing, without any damage, if a snapshot has replaced the store.
+        let machine = self.view.machine_for(&self.history)?;
+        fetched.iter().for_each(|record| machine.index().cache(record));
+        drop(machine);
+
+        Ok(is_done?.then(|| self.scans.drain(..).map(Scan::finish).collect()))
+    }
+}
+
+impl Drop for Scans {
+    fn drop(&mut self) {
+        if self.scans.iter().map(Scan::bytes).sum::<usize>() >= DISCARD_BYTES {
+            bulk::discard(std::mem::take(&mut self.scans));
+        }
+    }
+}

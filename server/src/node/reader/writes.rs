@@ -1,0 +1,82 @@
+//! The reads that belong to writes: ranges in transactions, and the previous values of deleted keys.
+
+use tenure_proto::etcdserverpb::request_op::Request;
+use tenure_proto::etcdserverpb::{RangeRequest, RequestOp};
+use tenure_proto::internal::Command;
+use tenure_proto::internal::command::Operation;
+use tenure_state::{Response, Scan, txn};
+
+use super::scans::Scans;
+use super::{Read, Reader};
+use crate::budget::{Budget, Reservation};
+use crate::node::error::Error;
+use crate::node::writer::Written;
+use crate::raft::Deferred;
+
+impl Reader {
+    /// Refuses a command, before it is proposed, if the response of either branch could never be sent.
+    pub async fn check_response_size(&self, budget: &Budget, command: &Command) -> Result<(), Error> {
+        let branches = match &command.operation {
+            Some(Operation::DeleteRange(delete)) if delete.prev_kv => {
+                [vec![txn::deleted_range(delete)], Vec::new()]
+            }
+            Some(Operation::Txn(txn)) => [ranges(&txn.success), ranges(&txn.failure)],
+            _ => return Ok(()),
+        };
+
+        for ranges in branches.iter().filter(|ranges| !ranges.is_empty()) {
+            let mut scans = {
+                let machine = self.view.machine();
+                let could_exceed =
+                    Scan::bytes_max(machine.index()).saturating_mul(ranges.len()) > budget.bytes_max();
+                // Apply refuses a caller without permission, who must not learn any size.
+                let is_permitted = || {
+                    let access = machine.access(command.author.as_ref());
+                    access.and_then(|access| access.command(command, machine.leases())).is_ok()
+                };
+                if !could_exceed || !is_permitted() {
+                    continue;
+                }
+
+                let scans = ranges.iter().filter_map(|range| Scan::new(range, &machine).ok()).collect();
+                Scans::new(self.view.clone(), self.view.retain_history(), scans)
+            };
+            Box::pin(scans.select(Some(budget))).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the reads that apply has left out of a response. The write stands even if they fail.
+    pub async fn complete(&self, budget: Option<&Budget>, written: Written) -> Result<Read<Response>, Error> {
+        let Written { mut response, revision, deferred } = written;
+        let Some(deferred) = deferred else {
+            return Ok(Read { response, revision, reservation: Reservation::default() });
+        };
+
+        let Deferred { mut reads, history } = *deferred;
+        let scans = Scans::new(self.view.clone(), history, std::mem::take(&mut reads.scans));
+        let (ranges, reservation) = Box::pin(scans.read(budget)).await?;
+
+        reads.fill(&mut response, ranges);
+        Ok(Read { response, revision, reservation })
+    }
+}
+
+/// Returns the reads of a branch, with both branches of the transactions nested in it.
+fn ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
+    let mut found = Vec::new();
+    for op in branch {
+        match &op.request {
+            Some(Request::RequestRange(range)) => found.push(range.clone()),
+            Some(Request::RequestDeleteRange(delete)) if delete.prev_kv => {
+                found.push(txn::deleted_range(delete))
+            }
+            Some(Request::RequestTxn(nested)) => {
+                found.extend(ranges(&nested.success));
+                found.extend(ranges(&nested.failure));
+            }
+            _ => {}
+        }
+    }
+    found
+}

@@ -1,0 +1,202 @@
+//! Applies entries in turns of bounded work. Small entries share one hold of the machine's lock and
+//! one write to the store. A large one runs alone, in steps, and becomes visible at its end.
+
+use std::io;
+
+use openraft::EntryPayload;
+use openraft::storage::{ApplyResponder, EntryResponder};
+use tenure_data::apply::{Assembled, Batch, Outcome};
+use tenure_state::{Admission, Effect, Effort, Execution, Position, ProposalId};
+
+use super::{SkipReason, StateMachine, UNSAVED_BYTES_MAX, leader_term};
+use crate::planted::{self, Bug};
+use crate::raft::codec;
+use crate::raft::types::{Deferred, LogId, Reply, StoredMembership, TypeConfig};
+use crate::{bulk, simulation};
+
+/// Work after which the apply task lets others run.
+pub(super) const TURN: Effort = Effort(2 * Effort::STEP.0);
+
+/// An entry's place in the log, and who waits for it.
+struct Origin {
+    log_id: LogId,
+    proposal: Option<ProposalId>,
+    responder: Option<ApplyResponder<TypeConfig>>,
+}
+
+/// A command that did not finish in its first step.
+struct LargeEntry {
+    origin: Origin,
+    execution: Execution,
+}
+
+/// An entry whose result is not reported yet.
+struct Applied {
+    origin: Origin,
+    result: Result<Outcome, SkipReason>,
+}
+
+impl StateMachine {
+    pub(super) async fn apply_entries(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let view = self.view.clone();
+        let _changing = view.changes.lock().await;
+
+        let mut entries = entries.into_iter();
+        while entries.len() > 0 {
+            if self.turn.is_spent() {
+                tokio::task::yield_now().await;
+                self.turn = TURN;
+            }
+            if let Some(large) = self.apply_batch(&mut entries)? {
+                Box::pin(self.apply_large(large)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies entries until the turn is over or one proves large, which is returned.
+    fn apply_batch(
+        &mut self,
+        entries: &mut impl ExactSizeIterator<Item = EntryResponder<TypeConfig>>,
+    ) -> io::Result<Option<Box<LargeEntry>>> {
+        let view = self.view.clone();
+        let mut applied = Vec::with_capacity(entries.len());
+        let mut large = None;
+        let mut machine = view.machine.write();
+        let mut batch = Batch::new(&mut machine, view.store(), entries.len());
+
+        for entry in entries {
+            match self.begin_entry(&mut batch, entry)? {
+                Ok(entry) => applied.push(entry),
+                Err(entry) => large = Some(entry),
+            }
+            if large.is_some() || self.turn.is_spent() {
+                break;
+            }
+        }
+
+        // Readers must find every record that is visible, so the store gets them before the lock is
+        // released.
+        let Some(last) = applied.last() else { return Ok(large) };
+        self.applied = Some(last.origin.log_id);
+        batch.write(self.position()).map_err(io::Error::other)?;
+        view.publish(&machine);
+        drop(machine);
+
+        applied.into_iter().for_each(|entry| self.report(entry));
+        self.publish_applied();
+        Ok(large)
+    }
+
+    /// Gives an entry one step, which completes all but large ones.
+    fn begin_entry(
+        &mut self,
+        batch: &mut Batch<'_>,
+        (entry, responder): EntryResponder<TypeConfig>,
+    ) -> io::Result<Result<Applied, Box<LargeEntry>>> {
+        let mut origin = Origin { log_id: entry.log_id, proposal: None, responder };
+        let proposal = match entry.payload {
+            EntryPayload::Normal(proposal) => proposal,
+            EntryPayload::Blank => {
+                return Ok(Ok(Applied { origin, result: Ok(batch.no_command(Vec::new())) }));
+            }
+            EntryPayload::Membership(membership) => {
+                batch.set_members(&codec::membership_message(&membership));
+                let voters = !membership.voter_ids().eq(self.membership.membership().voter_ids());
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+
+                let outcome = batch.no_command(vec![Effect::MembersChanged { voters }]);
+                return Ok(Ok(Applied { origin, result: Ok(outcome) }));
+            }
+        };
+
+        self.count_toward_snapshot(proposal.0.len());
+        let (command, id) = proposal.command(entry.log_id.index)?;
+        origin.proposal = id;
+        match id.map_or(Admission::First, |id| batch.admit(id)) {
+            Admission::First => {}
+            Admission::Repeated if planted::is(Bug::ApplyTwice) => {}
+            Admission::Repeated => return Ok(Ok(Applied { origin, result: Err(SkipReason::Repeated) })),
+            Admission::WithoutRun => return Ok(Ok(Applied { origin, result: Err(SkipReason::WithoutRun) })),
+        }
+
+        let mut execution = Execution::new(position(&origin.log_id), command);
+        let mut effort = Effort::STEP;
+        let is_ready = batch.step(&mut execution, &mut effort).map_err(io::Error::other)?;
+        self.turn.spend(Effort::STEP.0 - effort.0);
+        if is_ready {
+            return Ok(Ok(Applied { origin, result: Ok(batch.finish(execution)) }));
+        }
+
+        if id.is_some() {
+            batch.undo_admission();
+        }
+        Ok(Err(Box::new(LargeEntry { origin, execution })))
+    }
+
+    async fn apply_large(&mut self, entry: Box<LargeEntry>) -> io::Result<()> {
+        let LargeEntry { origin, mut execution } = *entry;
+        let view = self.view.clone();
+
+        loop {
+            tokio::task::yield_now().await;
+            let step = execution.step(&mut view.machine.write(), view.store(), &mut { Effort::STEP });
+            if step.map_err(io::Error::other)? {
+                break;
+            }
+        }
+        let assembled = simulation::blocking(|| Assembled::new(execution)).await.map_err(io::Error::other)?;
+
+        let mut machine = view.machine.write();
+        let mut batch = Batch::new(&mut machine, view.store(), 1);
+        if let Some(id) = origin.proposal {
+            batch.admit(id);
+        }
+        self.applied = Some(origin.log_id);
+        let written = batch.write_assembled(assembled, self.position());
+        let (outcome, removed_leases) = written.map_err(io::Error::other)?;
+        view.publish(&machine);
+        drop(machine);
+
+        bulk::discard(removed_leases);
+        self.report(Applied { origin, result: Ok(outcome) });
+        self.publish_applied();
+        Ok(())
+    }
+
+    /// Passes an entry's effects to the listener, and then its response to the proposer.
+    fn report(&mut self, Applied { origin, result }: Applied) {
+        self.enter_leader_term(&origin.log_id);
+        let reply = result.map(|Outcome { answer, revision, effects, deferred: reads }| {
+            if !effects.is_empty() {
+                self.listener.follow(position(&origin.log_id), effects);
+            }
+
+            // A later compaction in the same batch is reported after this, so the history is intact.
+            let deferred = (!reads.scans.is_empty())
+                .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
+            Reply { answer, revision, index: origin.log_id.index, deferred }
+        });
+
+        match (origin.proposal, reply, origin.responder) {
+            // The proposal was made for another member, so no caller waits for it here.
+            (Some(id), ..) if id.member != self.sole_voter.member => {}
+            (Some(id), Ok(reply), _) => self.listener.answer(id.number, reply),
+            (Some(id), Err(reason), _) => self.listener.skipped(id.number, reason),
+            (None, Ok(reply), Some(responder)) => responder.send(reply),
+            (None, ..) => {}
+        }
+    }
+
+    fn count_toward_snapshot(&mut self, bytes: usize) {
+        self.unsaved_bytes += bytes;
+        if self.unsaved_bytes >= UNSAVED_BYTES_MAX {
+            self.unsaved_bytes = 0;
+            self.snapshot_due.notify_one();
+        }
+    }
+}
+
+fn position(log_id: &LogId) -> Position {
+    Position { term: leader_term(log_id).term, index: log_id.index }
+}

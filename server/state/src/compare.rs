@@ -1,0 +1,142 @@
+//! Evaluates the compares of a transaction or the guards of a command, in steps.
+
+use std::cmp::Ordering;
+
+use tenure_proto::etcdserverpb::Compare;
+use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use tenure_proto::mvccpb::KeyValue;
+
+use crate::change::Key;
+use crate::effort::{self, Effort};
+use crate::index::{History, Index};
+use crate::interval::Interval;
+use crate::records::{Fatal, Records, must_have};
+use crate::revision::{Place, Revision};
+use crate::scan::decode;
+
+/// Progress through a list of compares, all evaluated at one revision.
+#[derive(Debug)]
+pub struct Comparison {
+    until: Place,
+    /// Number of compares that are known to hold.
+    held: usize,
+    /// The last key examined for the current compare, and whether any of its keys existed.
+    after: Option<Key>,
+    found: bool,
+}
+
+impl Comparison {
+    pub fn at(revision: Revision) -> Comparison {
+        Comparison { until: Place::first_of(revision.next()), held: 0, after: None, found: false }
+    }
+
+    /// Returns whether all compares hold, or `None` if the effort was spent first.
+    pub fn step(
+        &mut self,
+        compares: &[Compare],
+        index: &Index,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<Option<bool>, Fatal> {
+        while let Some(compare) = compares.get(self.held) {
+            if effort.is_spent() {
+                return Ok(None);
+            }
+            effort.spend(effort::VISIT);
+
+            let holds = if compare.range_end.is_empty() {
+                self.walk(compare, index.entry(&compare.key).into_iter(), index, records, effort)?
+            } else {
+                let interval = Interval::new(&compare.key, &compare.range_end);
+                let after = self.after.take();
+                self.walk(compare, index.range_after(&interval, after.as_ref()), index, records, effort)?
+            };
+            if holds != Some(true) {
+                return Ok(holds);
+            }
+
+            self.held += 1;
+            self.found = false;
+        }
+        Ok(Some(true))
+    }
+
+    fn walk<'a>(
+        &mut self,
+        compare: &Compare,
+        keys: impl Iterator<Item = (&'a Key, &'a History)>,
+        index: &Index,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<Option<bool>, Fatal> {
+        let mut keys = keys.peekable();
+        while let Some((key, history)) = keys.next() {
+            effort.spend(effort::VISIT);
+            if let Some(kv) = self.read(compare, history, index, records, effort)? {
+                self.found = true;
+                if !holds(compare, &kv) {
+                    return Ok(Some(false));
+                }
+            }
+
+            if effort.is_spent() && keys.peek().is_some() {
+                self.after = Some(key.clone());
+                return Ok(None);
+            }
+        }
+
+        // The numbers of a missing key are 0. No comparison of its value holds, not even "not equal".
+        let holds_if_missing =
+            || compare.target() != CompareTarget::Value && holds(compare, &KeyValue::default());
+        Ok(Some(self.found || holds_if_missing()))
+    }
+
+    /// Returns the fields that the compare needs, or `None` if the key did not exist.
+    fn read(
+        &self,
+        compare: &Compare,
+        history: &History,
+        index: &Index,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<Option<KeyValue>, Fatal> {
+        let Some((place, size)) = history.value_before(self.until) else { return Ok(None) };
+        let newest = history.newest();
+        let is_newest = newest.place() == place;
+        if is_newest && compare.target() != CompareTarget::Value {
+            return Ok(Some(newest.without_value(&[])));
+        }
+
+        effort.spend(effort::of_record(size as usize, is_newest && newest.record.get().is_some()));
+        let record = if is_newest { index.record(history, records)? } else { must_have(records, place)? };
+        decode(record).map(Some)
+    }
+}
+
+fn holds(compare: &Compare, kv: &KeyValue) -> bool {
+    use CompareTarget::{Create, Lease, Mod, Value, Version};
+
+    let ordering = match (CompareTarget::try_from(compare.target), &compare.target_union) {
+        (Ok(Version), Some(TargetUnion::Version(operand))) => kv.version.cmp(operand),
+        (Ok(Create), Some(TargetUnion::CreateRevision(operand))) => kv.create_revision.cmp(operand),
+        (Ok(Mod), Some(TargetUnion::ModRevision(operand))) => kv.mod_revision.cmp(operand),
+        (Ok(Lease), Some(TargetUnion::Lease(operand))) => kv.lease.cmp(operand),
+        (Ok(Value), Some(TargetUnion::Value(operand))) => kv.value.cmp(operand),
+        // A missing operand, or one of another kind, counts as 0 or empty.
+        (Ok(Version), _) => kv.version.cmp(&0),
+        (Ok(Create), _) => kv.create_revision.cmp(&0),
+        (Ok(Mod), _) => kv.mod_revision.cmp(&0),
+        (Ok(Lease), _) => kv.lease.cmp(&0),
+        (Ok(Value), _) => kv.value.len().cmp(&0),
+        // As in etcd, an unknown target compares as equal.
+        (Err(_), _) => Ordering::Equal,
+    };
+
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => ordering.is_eq(),
+        Ok(CompareResult::NotEqual) => ordering.is_ne(),
+        Ok(CompareResult::Greater) => ordering.is_gt(),
+        Ok(CompareResult::Less) => ordering.is_lt(),
+        Err(_) => true,
+    }
+}

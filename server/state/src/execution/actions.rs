@@ -1,0 +1,188 @@
+//! Runs the actions of a plan. Reads see the command's earlier changes.
+
+use std::collections::VecDeque;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use tenure_proto::etcdserverpb::response_op::Response as OpResponse;
+use tenure_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse};
+use tenure_proto::mvccpb::KeyValue;
+
+use super::Finished;
+use super::draft::Draft;
+use super::plan::{Action, Plan};
+use super::response::ResponseBuilder;
+use crate::change::{Key, LeaseId};
+use crate::effort::{self, Effort};
+use crate::interval::Interval;
+use crate::machine::Machine;
+use crate::records::{Fatal, Records};
+use crate::revision::Revision;
+use crate::scan::Scan;
+
+pub(super) struct Actions {
+    remaining: VecDeque<Action>,
+    /// Progress of the first remaining action, if it deletes keys and has begun.
+    deletion: Option<Deletion>,
+    /// The effort that all reads together may still take. Further ones are deferred.
+    read_allowance: Effort,
+    draft: Draft,
+    response: ResponseBuilder,
+}
+
+#[derive(Default)]
+struct Deletion {
+    after: Option<Key>,
+    deleted: i64,
+    prev_kvs: Vec<KeyValue>,
+}
+
+impl Actions {
+    pub fn new(plan: Plan, revision: Revision, user: String, read_allowance: Effort) -> Actions {
+        Actions {
+            remaining: plan.actions,
+            deletion: None,
+            read_allowance,
+            draft: Draft::new(revision, user),
+            response: ResponseBuilder::new(plan.response),
+        }
+    }
+
+    /// Continues until the effort is spent. Returns true after the last action.
+    pub fn step(
+        &mut self,
+        machine: &mut Machine,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<bool, Fatal> {
+        let read_allowance = self.read_allowance;
+        let may_run =
+            |action: &Action, effort: Effort| !effort.is_spent() || matches!(action, Action::EndTxn);
+
+        while let Some(action) = self.remaining.pop_front_if(|action| may_run(action, *effort)) {
+            match &action {
+                Action::BeginTxn { succeeded } => self.response.begin_txn(*succeeded),
+                Action::EndTxn => self.response.end_txn(),
+                Action::Empty => {}
+                Action::Range(range) => {
+                    let response = self.read(range.clone(), machine, records)?;
+                    let header = self.draft.header();
+                    self.response.push(OpResponse::ResponseRange(RangeResponse { header, ..response }));
+                }
+                Action::Put(put) => {
+                    let response = self.draft.put(put, machine, records, effort)?;
+                    self.response.push(OpResponse::ResponsePut(response));
+                }
+                Action::DeleteRange(delete) => self.delete_range(delete, machine, records, effort)?,
+                Action::RemoveLease(id) => self.remove_lease(*id, machine, effort),
+                Action::KeepLease(id) => self.draft.keep_lease(*id),
+            }
+
+            if self.deletion.is_some() {
+                self.remaining.push_front(action);
+            }
+        }
+
+        // Charged last, so that reads alone never split a command.
+        effort.spend(read_allowance.0 - self.read_allowance.0);
+        Ok(self.remaining.is_empty())
+    }
+
+    pub fn finish(self) -> Finished {
+        let (response, deferred) = self.response.finish();
+        let (applied, commit) = self.draft.finish(response);
+        Finished { applied, deferred, commit }
+    }
+
+    /// Reads a range for the next response, or defers the read and returns an empty result.
+    fn read(
+        &mut self,
+        range: RangeRequest,
+        machine: &Machine,
+        records: &dyn Records,
+    ) -> Result<RangeResponse, Fatal> {
+        let mut scan = Scan::until(range, self.draft.next_place(), machine);
+        if self.read_allowance.0 > Effort::STEP.0 {
+            scan.admit();
+        }
+        if scan.try_complete(machine.index(), &self.draft.records(records), &mut self.read_allowance)? {
+            return Ok(scan.finish());
+        }
+
+        self.response.defer(scan);
+        Ok(RangeResponse::default())
+    }
+
+    fn delete_range(
+        &mut self,
+        delete: &DeleteRangeRequest,
+        machine: &mut Machine,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<(), Fatal> {
+        let mut deletion = match self.deletion.take() {
+            Some(deletion) => deletion,
+            None if delete.prev_kv => {
+                let prev_kvs = self.read(crate::txn::deleted_range(delete), machine, records)?.kvs;
+                Deletion { prev_kvs, ..Deletion::default() }
+            }
+            None => Deletion::default(),
+        };
+
+        let keys = if delete.range_end.is_empty() {
+            machine.index().entry(&delete.key).map(|(key, _)| key.clone()).into_iter().collect()
+        } else {
+            let interval = Interval::new(&delete.key, &delete.range_end);
+            let after = deletion.after.take();
+            deletion.take(machine.index().range_after(&interval, after.as_ref()).map(|(key, _)| key), *effort)
+        };
+        for key in &keys {
+            deletion.deleted += i64::from(self.draft.delete(key, machine, effort));
+        }
+
+        if deletion.after.is_some() {
+            self.deletion = Some(deletion);
+            return Ok(());
+        }
+        let Deletion { deleted, prev_kvs, .. } = deletion;
+        let header = self.draft.header();
+        self.response.push(OpResponse::ResponseDeleteRange(DeleteRangeResponse {
+            header,
+            deleted,
+            prev_kvs,
+        }));
+        Ok(())
+    }
+
+    /// Deletes a lease's keys in order. The lease itself stays whole until the commit.
+    fn remove_lease(&mut self, id: LeaseId, machine: &mut Machine, effort: &mut Effort) {
+        let Some(lease) = machine.leases().get(id) else { return };
+        let mut deletion = self.deletion.take().unwrap_or_else(|| {
+            self.draft.remove_lease(id);
+            Deletion::default()
+        });
+
+        let start = deletion.after.take().map_or(Unbounded, Excluded);
+        for key in deletion.take(lease.keys.range::<Key, _>((start, Unbounded)), *effort) {
+            self.draft.delete(&key, machine, effort);
+        }
+
+        effort.spend(effort::VISIT);
+        self.deletion = deletion.after.is_some().then_some(deletion);
+    }
+}
+
+impl Deletion {
+    /// Returns as many keys as the effort can delete, and notes where to continue if there are more.
+    fn take<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {
+        let mut taken: Vec<Key> = Vec::new();
+        for key in keys {
+            if effort.is_spent() {
+                self.after = taken.last().cloned();
+                break;
+            }
+            effort.spend(effort::CHANGE + effort::of_bytes(key.len()));
+            taken.push(key.clone());
+        }
+        taken
+    }
+}

@@ -1,0 +1,236 @@
+//! Builds one revision from puts and deletions. The results are the change for watchers and the
+//! writes for the store. Without any change the revision stays the same.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use tenure_proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
+use tenure_proto::mvccpb::KeyValue;
+
+use crate::answer::{Applied, Response};
+use crate::change::{Change, Effect, Event, Key, LeaseId, Previous, Write};
+use crate::effort::{self, Effort};
+use crate::index::Newest;
+use crate::lease::Lease;
+use crate::machine::Machine;
+use crate::record_cache::CachedRecord;
+use crate::records::{Fatal, Records, must_have};
+use crate::revision::{Place, Revision};
+use crate::scan::decode;
+use crate::{changed_by, stored};
+
+/// Number of events per allocation. One growing vector would have to be copied within a step.
+const CHUNK_EVENTS: usize = 4_096;
+/// Maximum number of keys that change their lease at the commit. In a larger revision, the others
+/// do so earlier. This is more than a transaction of the server's own services changes.
+const MOVES_AT_COMMIT_MAX: usize = 2_048;
+
+/// A revision being built.
+pub(super) struct Draft {
+    /// The revision before the command.
+    base: Revision,
+    /// User who makes the changes; may be empty.
+    user: String,
+    full_chunks: Vec<Vec<Event>>,
+    events: Vec<Event>,
+    effects: Vec<Effect>,
+    commit: Commit,
+}
+
+/// The changes of a command that readers would notice at once.
+#[derive(Default)]
+pub struct Commit {
+    revision: Option<Revision>,
+    /// Keys with their old and new leases.
+    moves: VecDeque<(Key, LeaseId, LeaseId)>,
+    removed_leases: Vec<LeaseId>,
+}
+
+impl Machine {
+    /// Makes a finished command visible. Returns the removed leases, which take long to drop if they
+    /// had many keys.
+    pub fn commit(&mut self, commit: Commit) -> Vec<Lease> {
+        if let Some(revision) = commit.revision {
+            self.advance(revision);
+        }
+        for (key, from, to) in commit.moves {
+            self.leases.attach(&key, from, to);
+        }
+
+        commit.removed_leases.into_iter().filter_map(|id| self.leases.remove(id)).collect()
+    }
+}
+
+impl Draft {
+    pub fn new(base: Revision, user: String) -> Draft {
+        let commit = Commit::default();
+        Draft { base, user, full_chunks: Vec::new(), events: Vec::new(), effects: Vec::new(), commit }
+    }
+
+    pub fn next_place(&self) -> Place {
+        let sub = self.full_chunks.len() * CHUNK_EVENTS + self.events.len();
+        Place { main: self.base.next().0, sub: sub as u32, tombstone: false }
+    }
+
+    /// Returns the records for reads within this command, including its own writes, which are not
+    /// stored yet.
+    pub fn records<'a>(&'a self, past: &'a dyn Records) -> impl Records + 'a {
+        DraftRecords { draft: self, past }
+    }
+
+    /// Returns the header of one operation's response. It has the previous revision until the command
+    /// has changed something.
+    pub fn header(&self) -> Option<ResponseHeader> {
+        Some(ResponseHeader { revision: self.commit.revision.unwrap_or(self.base).0, ..Default::default() })
+    }
+
+    /// Puts a key. All reasons to refuse it were checked before.
+    pub fn put(
+        &mut self,
+        put: &PutRequest,
+        machine: &mut Machine,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<PutResponse, Fatal> {
+        let before = machine.index().get(&put.key).map(|history| history.newest().clone());
+        let live = before.as_ref().filter(|newest| !newest.is_tombstone());
+        let kept = match live {
+            Some(newest) if put.prev_kv || put.ignore_value => Some(self.read(newest, records, effort)?),
+            _ => None,
+        };
+
+        let value = match &kept {
+            Some(kv) if put.ignore_value => kv.value.clone(),
+            _ => put.value.clone(),
+        };
+        let main = self.base.next().0;
+        let kv = KeyValue {
+            key: put.key.clone(),
+            create_revision: live.map_or(main, |newest| newest.create),
+            mod_revision: main,
+            version: live.map_or(0, |newest| newest.version) + 1,
+            value,
+            lease: if put.ignore_lease { live.map_or(0, |newest| newest.lease) } else { put.lease },
+        };
+
+        self.change(&kv, before.as_ref(), machine, effort);
+        Ok(PutResponse { header: self.header(), prev_kv: kept.filter(|_| put.prev_kv) })
+    }
+
+    /// Deletes a key. Returns false if it does not exist.
+    pub fn delete(&mut self, key: &Key, machine: &mut Machine, effort: &mut Effort) -> bool {
+        let Some(before) = machine.index().get(key).and_then(|history| history.live()).cloned() else {
+            effort.spend(effort::VISIT + effort::of_bytes(key.len()));
+            return false;
+        };
+
+        let kv = KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
+        self.change(&kv, Some(&before), machine, effort);
+        true
+    }
+
+    /// Removes a lease at the commit. The caller deletes its keys next.
+    pub fn remove_lease(&mut self, id: LeaseId) {
+        self.commit.removed_leases.push(id);
+        self.effects.push(Effect::LeaseGone { id });
+    }
+
+    pub fn keep_lease(&mut self, id: LeaseId) {
+        self.effects.push(Effect::ExpiryDropped { id });
+    }
+
+    fn read(&self, newest: &Newest, records: &dyn Records, effort: &mut Effort) -> Result<KeyValue, Fatal> {
+        effort.spend(effort::of_record(newest.size as usize, newest.record.get().is_some()));
+        match newest.record.get() {
+            Some(record) => decode(record.clone()),
+            None => decode(must_have(&self.records(records), newest.place())?),
+        }
+    }
+
+    /// Records one change in the index and as an event. Version 0 deletes the key.
+    fn change(&mut self, kv: &KeyValue, before: Option<&Newest>, machine: &mut Machine, effort: &mut Effort) {
+        let place = Place { tombstone: kv.version == 0, ..self.next_place() };
+        let record = changed_by::record(kv, &self.user);
+        effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
+
+        let previous = match before {
+            Some(newest) if newest.main == place.main => {
+                machine.previous(&kv.key, place.main, kv.version == 1)
+            }
+            Some(newest) if !newest.is_tombstone() => {
+                newest.record.get().cloned().map_or(Previous::At(newest.place()), Previous::Record)
+            }
+            _ => Previous::Nothing,
+        };
+        let newest = Newest {
+            main: place.main,
+            create: kv.create_revision,
+            version: kv.version,
+            lease: kv.lease,
+            sub: place.sub,
+            size: record.len() as u32,
+            record: CachedRecord::default(),
+        };
+        let (key, _) = machine.index_mut().push(&kv.key, newest, record.clone());
+        self.move_key(&key, LeaseId(before.map_or(0, |newest| newest.lease)), LeaseId(kv.lease), machine);
+
+        if self.events.len() == CHUNK_EVENTS {
+            self.full_chunks.push(std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS)));
+        }
+        self.events.push(Event { place, key, record, previous });
+        self.commit.revision = Some(place.revision());
+    }
+
+    fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId, machine: &mut Machine) {
+        if from == to || self.commit.removed_leases.last() == Some(&from) {
+            return;
+        }
+
+        let moves = &mut self.commit.moves;
+        if moves.len() == MOVES_AT_COMMIT_MAX
+            && let Some((key, from, to)) = moves.pop_front()
+        {
+            machine.leases.attach(&key, from, to);
+        }
+        moves.push_back((key.clone(), from, to));
+    }
+
+    pub fn finish(self, response: Response) -> (Applied, Commit) {
+        let count = self.next_place().sub as usize;
+        let Draft { base, full_chunks, mut events, mut effects, commit, .. } = self;
+        if !full_chunks.is_empty() {
+            let last = std::mem::replace(&mut events, Vec::with_capacity(count));
+            events.extend(full_chunks.into_iter().flatten().chain(last));
+        }
+
+        let records =
+            events.iter().map(|event| Write::Record { at: event.place, bytes: event.record.clone() });
+        let leases =
+            commit.removed_leases.iter().map(|id| Write::Meta { key: stored::lease_key(*id), value: None });
+        let writes = records.chain(leases).collect();
+
+        if let Some(revision) = commit.revision {
+            effects.insert(0, Effect::Changed(Change { revision, events: events.into() }.into()));
+        }
+        let revision = commit.revision.unwrap_or(base);
+        (Applied { answer: Ok(response), revision, effects, writes }, commit)
+    }
+}
+
+/// Records of the current command, then those of earlier ones.
+struct DraftRecords<'a> {
+    draft: &'a Draft,
+    past: &'a dyn Records,
+}
+
+impl Records for DraftRecords<'_> {
+    fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
+        if place.revision() <= self.draft.base {
+            return self.past.record(place);
+        }
+
+        let sub = place.sub as usize;
+        let chunk = self.draft.full_chunks.get(sub / CHUNK_EVENTS).unwrap_or(&self.draft.events);
+        Ok(chunk.get(sub % CHUNK_EVENTS).map(|event| event.record.clone()))
+    }
+}

@@ -1,0 +1,165 @@
+//! Turns a command that changes keys into a flat list of actions. The compares choose the branches
+//! before anything runs, and all reasons for a refusal are checked here, so no action can fail.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use tenure_proto::etcdserverpb::request_op::Request;
+use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use tenure_proto::internal::LeaseExpire;
+
+use crate::answer::{Refusal, Response};
+use crate::change::LeaseId;
+use crate::compare::Comparison;
+use crate::effort::Effort;
+use crate::machine::{Machine, Position};
+use crate::records::{Fatal, Records};
+use crate::scan;
+
+pub(super) enum Action {
+    /// The following actions, up to the matching `EndTxn`, are a branch of a transaction.
+    BeginTxn {
+        succeeded: bool,
+    },
+    EndTxn,
+    /// A transaction's operation without a request, for which the command is refused.
+    Empty,
+    Range(RangeRequest),
+    Put(PutRequest),
+    DeleteRange(DeleteRangeRequest),
+    RemoveLease(LeaseId),
+    /// The proposed expiry of this lease is void.
+    KeepLease(LeaseId),
+}
+
+pub(super) struct Plan {
+    pub actions: VecDeque<Action>,
+    /// The response, unless the actions produce it.
+    pub response: Option<Response>,
+}
+
+impl Plan {
+    pub fn put(put: PutRequest, machine: &Machine) -> Result<Plan, Refusal> {
+        check_lease(&put, machine).and(check_kept(&put, machine))?;
+        Ok(Plan { actions: [Action::Put(put)].into(), response: None })
+    }
+
+    pub fn delete_range(delete: DeleteRangeRequest) -> Plan {
+        Plan { actions: [Action::DeleteRange(delete)].into(), response: None }
+    }
+
+    pub fn revoke(id: i64, machine: &Machine) -> Result<Plan, Refusal> {
+        machine.leases().get(LeaseId(id)).ok_or(Refusal::LeaseNotFound)?;
+        Ok(Plan {
+            actions: [Action::RemoveLease(LeaseId(id))].into(),
+            response: Some(Response::LeaseRevoked),
+        })
+    }
+
+    /// Plans the removal of expired leases. An expiry is void after a change of leader, and if the
+    /// lease's epoch has changed, as it does when the id is granted again.
+    pub fn expire(expire: &LeaseExpire, at: Position, machine: &Machine) -> Plan {
+        let mut actions = VecDeque::with_capacity(expire.leases.len());
+        let mut removed = BTreeSet::new();
+
+        for expired in &expire.leases {
+            let id = LeaseId(expired.id);
+            let Some(lease) = machine.leases().get(id).filter(|_| !removed.contains(&id)) else { continue };
+            if expire.term == at.term && lease.epoch == expired.epoch {
+                removed.insert(id);
+                actions.push_back(Action::RemoveLease(id));
+            } else {
+                actions.push_back(Action::KeepLease(id));
+            }
+        }
+
+        Plan { actions, response: Some(Response::LeasesExpired { removed: removed.len() }) }
+    }
+}
+
+/// Chooses the branches of a transaction and of those nested in it.
+pub(super) struct Planner {
+    /// The transaction whose compares are being evaluated.
+    undecided: Option<(TxnRequest, Comparison)>,
+    /// The remaining operations of the chosen branches, the innermost last.
+    branches: Vec<std::vec::IntoIter<RequestOp>>,
+    actions: VecDeque<Action>,
+}
+
+impl Planner {
+    pub fn new(txn: TxnRequest, machine: &Machine) -> Planner {
+        let actions = VecDeque::with_capacity(txn.success.len() + 2);
+        Planner { undecided: Some((txn, Comparison::at(machine.revision()))), branches: Vec::new(), actions }
+    }
+
+    /// Returns the plan or a refusal, or `None` if the effort was spent first.
+    pub fn step(
+        &mut self,
+        machine: &Machine,
+        records: &dyn Records,
+        effort: &mut Effort,
+    ) -> Result<Option<Result<Plan, Refusal>>, Fatal> {
+        loop {
+            if let Some((txn, comparison)) = &mut self.undecided {
+                let Some(succeeded) = comparison.step(&txn.compare, machine.index(), records, effort)? else {
+                    return Ok(None);
+                };
+                let branch = if succeeded { &mut txn.success } else { &mut txn.failure };
+                self.branches.push(std::mem::take(branch).into_iter());
+                self.actions.push_back(Action::BeginTxn { succeeded });
+                self.undecided = None;
+            }
+
+            let Some(branch) = self.branches.last_mut() else { break };
+            let action = match branch.next().map(|op| op.request) {
+                Some(Some(Request::RequestRange(range))) => Action::Range(range),
+                Some(Some(Request::RequestPut(put))) => Action::Put(put),
+                Some(Some(Request::RequestDeleteRange(delete))) => Action::DeleteRange(delete),
+                Some(Some(Request::RequestTxn(nested))) => {
+                    self.undecided = Some((nested, Comparison::at(machine.revision())));
+                    continue;
+                }
+                Some(None) => Action::Empty,
+                None => {
+                    self.branches.pop();
+                    Action::EndTxn
+                }
+            };
+            self.actions.push_back(action);
+        }
+
+        let actions = std::mem::take(&mut self.actions);
+        Ok(Some(check(&actions, machine).map(|()| Plan { actions, response: None })))
+    }
+}
+
+/// Checks a transaction's actions against the state: first all puts, then all reads, as in etcd.
+fn check(actions: &VecDeque<Action>, machine: &Machine) -> Result<(), Refusal> {
+    actions.iter().try_for_each(|action| match action {
+        Action::Put(put) => check_kept(put, machine).and(check_lease(put, machine)),
+        Action::Empty => Err(Refusal::KeyNotFound),
+        _ => Ok(()),
+    })?;
+
+    actions.iter().try_for_each(|action| match action {
+        Action::Range(range) => scan::check_revision(range, machine),
+        _ => Ok(()),
+    })
+}
+
+/// Checks that the lease named in a put exists.
+fn check_lease(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
+    let named = put.lease != 0 && !put.ignore_lease;
+    if named && machine.leases().get(LeaseId(put.lease)).is_none() {
+        return Err(Refusal::LeaseNotFound);
+    }
+    Ok(())
+}
+
+/// Checks that the key exists if the put keeps its value or lease.
+fn check_kept(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
+    let keeps = put.ignore_value || put.ignore_lease;
+    if keeps && machine.index().get(&put.key).and_then(|history| history.live()).is_none() {
+        return Err(Refusal::KeyNotFound);
+    }
+    Ok(())
+}

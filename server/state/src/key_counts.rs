@@ -1,0 +1,160 @@
+//! Counts of keys for consecutive blocks of the index. Every page of a paged read reports how many
+//! keys remain in its range; adding up blocks saves walking all of them for each page.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::{Mutex, PoisonError};
+
+use crate::change::Key;
+use crate::effort::{self, Effort};
+use crate::index::History;
+use crate::interval::Span;
+use crate::key_map::KeyMap;
+use crate::revision::{Place, Revision};
+
+/// Number of keys at which a block is split.
+const BLOCK_KEYS_MAX: usize = 512;
+/// Number of earlier counts that a block remembers, one for each concurrent paged read.
+const EARLIER_COUNTS: usize = 8;
+
+/// The blocks by their lower bounds. The first bound is the empty key.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyCounts(BTreeMap<Key, Block>);
+
+#[derive(Debug)]
+struct Block {
+    /// Number of keys that have any history.
+    keys: usize,
+    live: usize,
+    /// No key of the block was created or deleted after this change.
+    changed: Place,
+    /// Numbers of live keys before earlier places, as counted by recent reads.
+    earlier: Mutex<Vec<(Place, usize)>>,
+}
+
+impl KeyCounts {
+    /// Records that the change at `place` created or deleted a key of the index.
+    pub fn toggled(&mut self, key: &[u8], place: Place) {
+        let (_, block) = self.block_of(key);
+        block.changed = place;
+        block.live = if place.tombstone { block.live - 1 } else { block.live + 1 };
+    }
+
+    /// Records that the change at `place` added a key to `keys`.
+    pub fn added(&mut self, key: &[u8], place: Place, keys: &KeyMap<History>) {
+        let (start, block) = self.block_of(key);
+        block.changed = place;
+        block.keys += 1;
+        block.live += usize::from(!place.tombstone);
+        if block.keys < BLOCK_KEYS_MAX {
+            return;
+        }
+
+        let half = block.keys / 2;
+        let mut walk = keys.range((Included(start), Unbounded));
+        let live = walk.by_ref().take(half).filter(|(_, history)| history.live().is_some()).count();
+        let Some((middle, _)) = walk.next() else { return };
+        let middle = middle.clone();
+        drop(walk);
+
+        let upper = Block::new(block.keys - half, block.live - live, place);
+        *block = Block::new(half, live, place);
+        self.0.insert(middle, upper);
+    }
+
+    /// Records that a deleted key has left the index. Merges blocks that have become small.
+    pub fn removed(&mut self, key: &[u8]) {
+        let mut blocks = self.0.range_mut::<[u8], _>((Unbounded, Included(key))).rev();
+        let Some((start, block)) = blocks.next() else { return };
+        block.keys -= 1;
+
+        let Some((_, lower)) = blocks.next() else { return };
+        let keys = lower.keys + block.keys;
+        if block.keys == 0 || keys <= BLOCK_KEYS_MAX / 2 {
+            *lower = Block::new(keys, lower.live + block.live, lower.changed.max(block.changed));
+            let start = start.clone();
+            self.0.remove(&start);
+        }
+    }
+
+    /// Counts the keys of a span that existed just before `place`, until the effort is spent.
+    /// Returns their number and the part of the span that is left.
+    pub fn count(
+        &self,
+        keys: &KeyMap<History>,
+        span: &Span,
+        place: Place,
+        effort: &mut Effort,
+    ) -> (usize, Option<Span>) {
+        let walk = |start: &[u8], end: Option<&[u8]>, effort: &mut Effort| {
+            let histories = keys.range((Included(start), end.map_or(Unbounded, Excluded)));
+            let histories = histories.inspect(|_| effort.spend(effort::VISIT));
+            histories.filter(|(_, history)| history.value_before(place).is_some()).count()
+        };
+
+        let mut count = 0;
+        let mut start = &span.start[..];
+        // The block that begins at `start`, unless that is the span's own start.
+        let mut whole: Option<&Block> = None;
+        for (end, next) in self.0.range::<[u8], _>(span.bounds()) {
+            effort.spend(1);
+            count += match whole {
+                Some(block) => block.live_before(place, || walk(start, Some(end), effort)),
+                None => walk(start, Some(end), effort),
+            };
+            if effort.is_spent() && whole.is_some() {
+                return (count, Span::new(end.to_vec().into(), span.end.clone()));
+            }
+            start = end;
+            whole = Some(next);
+        }
+
+        (count + walk(start, span.end.as_deref(), effort), None)
+    }
+
+    fn block_of(&mut self, key: &[u8]) -> (&Key, &mut Block) {
+        let block = self.0.range_mut::<[u8], _>((Unbounded, Included(key))).next_back();
+        block.expect("the first block starts at the empty key")
+    }
+}
+
+impl Block {
+    fn new(keys: usize, live: usize, changed: Place) -> Block {
+        Block { keys, live, changed, earlier: Mutex::default() }
+    }
+
+    fn live_before(&self, place: Place, walk: impl FnOnce() -> usize) -> usize {
+        if self.changed < place {
+            return self.live;
+        }
+
+        let mut earlier = self.earlier.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, live)) = earlier.iter().find(|(counted, _)| *counted == place) {
+            return *live;
+        }
+
+        let live = walk();
+        earlier.truncate(EARLIER_COUNTS - 1);
+        earlier.insert(0, (place, live));
+        live
+    }
+}
+
+impl Clone for Block {
+    fn clone(&self) -> Block {
+        Block::new(self.keys, self.live, self.changed)
+    }
+}
+
+impl Default for KeyCounts {
+    fn default() -> KeyCounts {
+        KeyCounts(BTreeMap::from([(Key::default(), Block::new(0, 0, Place::first_of(Revision(0))))]))
+    }
+}
+
+/// Indexes are equal wherever their blocks begin.
+impl PartialEq for KeyCounts {
+    fn eq(&self, _: &KeyCounts) -> bool {
+        true
+    }
+}

@@ -1,0 +1,120 @@
+//! The sort order, limit and filters of a range request, with etcd's semantics.
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use tenure_proto::mvccpb::KeyValue;
+
+use crate::index::Newest;
+use crate::revision::Place;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Order {
+    target: SortTarget,
+    is_descending: bool,
+    /// One more than the limit, which shows whether there are more; [`usize::MAX`] without a limit.
+    pub wanted: usize,
+    /// The response consists of the first keys of the walk.
+    pub stops_early: bool,
+    pub walks_backward: bool,
+    pub needs_values: bool,
+}
+
+impl Order {
+    pub fn of(request: &RangeRequest) -> Order {
+        let target = request.sort_target();
+        let is_descending = request.sort_order() == SortOrder::Descend;
+        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+
+        // As in etcd, a sort target without an order sorts only after the limit was applied.
+        let has_filters =
+            filters_creation(request) || request.min_mod_revision != 0 || request.max_mod_revision != 0;
+        let limits_first = request.sort_order() == SortOrder::None && !has_filters;
+
+        Order {
+            target,
+            is_descending,
+            wanted: limit.map_or(usize::MAX, |limit| limit.saturating_add(1)),
+            stops_early: target == SortTarget::Key || limits_first,
+            walks_backward: target == SortTarget::Key && is_descending,
+            needs_values: !request.keys_only || target == SortTarget::Value,
+        }
+    }
+
+    pub fn is_by_key(self) -> bool {
+        self.target == SortTarget::Key
+    }
+
+    /// Returns the number of loaded records at which those beyond the limit are dropped.
+    pub fn loaded_max(self) -> usize {
+        self.wanted.saturating_mul(2)
+    }
+
+    /// Returns a record's sort key, the smallest first, if the index knows it and the limit makes it
+    /// useful. Clients that keep a queue repeatedly ask for its first or last key.
+    pub fn rank(self, place: Place, newest: Option<&Newest>) -> Option<i64> {
+        let number = match self.target {
+            _ if self.stops_early || self.wanted == usize::MAX => return None,
+            SortTarget::Key | SortTarget::Value => return None,
+            SortTarget::Mod => place.main,
+            SortTarget::Create => newest?.create,
+            SortTarget::Version => newest?.version,
+        };
+        Some(if self.is_descending { -number } else { number })
+    }
+
+    /// Sorts records that are in the order of the walk. Equal ones stay in key order in both
+    /// directions.
+    pub fn sort(self, kvs: &mut [KeyValue]) {
+        let ascending: fn(&KeyValue, &KeyValue) -> Ordering = match self.target {
+            SortTarget::Key => return,
+            SortTarget::Version => |a, b| a.version.cmp(&b.version),
+            SortTarget::Create => |a, b| a.create_revision.cmp(&b.create_revision),
+            SortTarget::Mod => |a, b| a.mod_revision.cmp(&b.mod_revision),
+            SortTarget::Value => |a, b| a.value.cmp(&b.value),
+        };
+        kvs.sort_by(|a, b| if self.is_descending { ascending(b, a) } else { ascending(a, b) });
+    }
+}
+
+/// The best ranks seen so far.
+#[derive(Debug, Default)]
+pub(super) struct Ranking(BinaryHeap<i64>);
+
+impl Ranking {
+    /// Adds a rank. Returns false if `wanted` others are at least as good.
+    pub fn admit(&mut self, rank: i64, wanted: usize) -> bool {
+        if self.0.len() == wanted {
+            if self.worst().is_some_and(|worst| worst <= rank) {
+                return false;
+            }
+            self.0.pop();
+        }
+
+        self.0.push(rank);
+        true
+    }
+
+    pub fn worst(&self) -> Option<i64> {
+        self.0.peek().copied()
+    }
+}
+
+/// Returns whether a record passes the filters, or `None` if that depends on an unknown `created`.
+pub(super) fn passes(request: &RangeRequest, modified: i64, created: Option<i64>) -> Option<bool> {
+    let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
+    if !within(modified, request.min_mod_revision, request.max_mod_revision) {
+        return Some(false);
+    }
+
+    Some(
+        !filters_creation(request)
+            || within(created?, request.min_create_revision, request.max_create_revision),
+    )
+}
+
+fn filters_creation(request: &RangeRequest) -> bool {
+    request.min_create_revision != 0 || request.max_create_revision != 0
+}
