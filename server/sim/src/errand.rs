@@ -55,7 +55,7 @@ async fn ask_member(desk: &Desk, ask: Ask) -> Result<Told, Error> {
         }
         Ask::Delete { key } => {
             let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-            let Written { response, revision } =
+            let Written { response, revision, .. } =
                 writer.write(command(Operation::DeleteRange(delete))).await?;
             let count = if let Response::DeleteRange(answer) = response { answer.deleted } else { -1 };
             Told::Deleted { at: revision.0, count }
@@ -110,7 +110,7 @@ fn swap(key: Bytes, at: i64, value: Bytes) -> TxnRequest {
 }
 
 fn swapped(written: Written) -> Told {
-    let Written { response, revision } = written;
+    let Written { response, revision, .. } = written;
     let Response::Txn(answer) = response else {
         return Told::Unknown(format!("a txn was answered with {response:?}"));
     };
