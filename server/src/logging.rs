@@ -146,7 +146,7 @@ impl LastWords {
     fn write(&self, line: &str) {
         flush();
 
-        for output in self.outputs.iter().cloned() {
+        for output in self.outputs.clone() {
             // If an output cannot be written, the others and the exit code still report the
             // failure.
             let write = move |line: &[u8]| drop(open(&output).map(|mut sink| sink.write_all(line)));

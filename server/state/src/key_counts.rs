@@ -1,6 +1,11 @@
 //! Counts of keys for consecutive blocks of the index. Every page of a paged read reports how many
 //! keys remain in its range; adding up blocks saves walking all of them for each page.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "readers fill a cache under the shared lock; no result depends on it"
+)]
+
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::{Mutex, PoisonError};

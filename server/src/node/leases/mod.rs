@@ -162,10 +162,13 @@ impl Leases {
     pub async fn renew(&self, ids: &[LeaseId]) -> Result<Renewed, Error> {
         let mut attempts = self.attempts();
         let ttls = loop {
-            let answer = match attempts.leader() {
-                Leader::Here => self.renew_here(ids).await,
-                Leader::There(_) => self.elsewhere.renew(ids).await.map_err(Error::from),
-                Leader::Nobody => Err(Unavailable::NoLeader.into()),
+            let leader = attempts.leader();
+            let answer = async {
+                match leader {
+                    Leader::Here => self.renew_here(ids).await,
+                    Leader::There(_) => self.elsewhere.renew(ids).await.map_err(Error::from),
+                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                }
             };
             if let Some(ttls) = attempts.settle(answer).await? {
                 break ttls;
@@ -185,12 +188,15 @@ impl Leases {
     pub async fn renew_patiently(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let mut attempts = self.attempts();
         loop {
-            let answer = match attempts.leader() {
-                Leader::Here => self.renew_patiently_here(ids).await,
-                Leader::There(leader) => {
-                    self.elsewhere.renew_patiently(leader, ids).await.map_err(Error::from)
+            let leader = attempts.leader();
+            let answer = async {
+                match leader {
+                    Leader::Here => self.renew_patiently_here(ids).await,
+                    Leader::There(leader) => {
+                        self.elsewhere.renew_patiently(leader, ids).await.map_err(Error::from)
+                    }
+                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
                 }
-                Leader::Nobody => Err(Unavailable::NoLeader.into()),
             };
             if let Some(ttls) = attempts.settle(answer).await? {
                 return Ok(ttls);
@@ -200,7 +206,7 @@ impl Leases {
 
     fn attempts(&self) -> Attempts {
         let until = self.counting.now().plus(self.timeout.as_millis() as u64);
-        Attempts { leadership: self.leadership.clone(), counting: self.counting.clone(), until }
+        Attempts { leadership: self.leadership.clone(), counting: self.counting.clone(), until, asked: None }
     }
 
     /// Waits until this member has applied `revision`, and every committed entry that revokes one of
@@ -262,10 +268,13 @@ impl Leases {
         let mut attempts = self.attempts();
         self.read_index.confirm().await?;
         let remaining = loop {
-            let answer = match attempts.leader() {
-                Leader::Here => self.remaining_here(id).await,
-                Leader::There(leader) => self.elsewhere.remaining(leader, id).await.map_err(Error::from),
-                Leader::Nobody => Err(Unavailable::NoLeader.into()),
+            let leader = attempts.leader();
+            let answer = async {
+                match leader {
+                    Leader::Here => self.remaining_here(id).await,
+                    Leader::There(leader) => self.elsewhere.remaining(leader, id).await.map_err(Error::from),
+                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                }
             };
             if let Some(remaining) = attempts.settle(answer).await? {
                 break remaining;
@@ -322,10 +331,13 @@ impl Leases {
         let mut attempts = self.attempts();
         self.read_index.confirm().await?;
         loop {
-            let answer = match attempts.leader() {
-                Leader::Here => self.order_here().await,
-                Leader::There(leader) => self.elsewhere.order(leader).await.map_err(Error::from),
-                Leader::Nobody => Err(Unavailable::NoLeader.into()),
+            let leader = attempts.leader();
+            let answer = async {
+                match leader {
+                    Leader::Here => self.order_here().await,
+                    Leader::There(leader) => self.elsewhere.order(leader).await.map_err(Error::from),
+                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                }
             };
             if let Some(ids) = attempts.settle(answer).await? {
                 let author = author.cloned();
@@ -376,20 +388,34 @@ struct Attempts {
     leadership: watch::Receiver<Leadership>,
     counting: Arc<SharedLessor>,
     until: Millis,
+    /// The leadership to which the current attempt goes.
+    asked: Option<LeaderTerm>,
 }
 
 impl Attempts {
     fn leader(&mut self) -> Leader {
         let now = *self.leadership.borrow_and_update();
-        match now.leader_term() {
+        self.asked = now.leader_term();
+        match self.asked {
             Some(_) if now.here => Leader::Here,
             Some(leader_term) => Leader::There(leader_term),
             None => Leader::Nobody,
         }
     }
 
-    /// Returns the answer, or `None` after a pause if another attempt is worthwhile.
-    async fn settle<T>(&mut self, answer: Result<T, Error>) -> Result<Option<T>, Error> {
+    /// Returns the answer, or `None` if another attempt is worthwhile. An attempt ends with its
+    /// leader's term, because a former leader whose disk hangs would never answer.
+    async fn settle<T>(
+        &mut self,
+        answer: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Option<T>, Error> {
+        let is_replaced = |now: &Leadership| now.leader.is_some() && now.leader_term() != self.asked;
+        let answer = tokio::select! {
+            biased;
+            answer = answer => answer,
+            Ok(_) = self.leadership.wait_for(is_replaced) => return Ok(None),
+        };
+
         match answer {
             Err(Error::Unavailable(unavailable)) if unavailable != Unavailable::Stopped => {
                 if self.counting.now() >= self.until {

@@ -26,7 +26,7 @@ struct Proven<'a> {
     read_index: u64,
 }
 
-/// What the undecided renewals wait for.
+/// The events that undecided renewals wait for.
 #[derive(Default)]
 struct Obstacles {
     /// This index must be applied.
@@ -60,7 +60,11 @@ impl Leases {
                 if !obstacles.checkpoints.is_empty() {
                     self.reset_checkpoints(proven.term, obstacles.checkpoints).await?;
                 } else if let Some(index) = obstacles.index {
-                    self.read_index.wait_applied(index).await?;
+                    tokio::select! {
+                        biased;
+                        applied = self.read_index.wait_applied(index) => applied?,
+                        () = settled => {}
+                    }
                 } else if obstacles.removals {
                     settled.await;
                 } else {
