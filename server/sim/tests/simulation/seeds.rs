@@ -33,17 +33,12 @@ fn three_members_among_faults() {
     all_hold(101..=104, 3);
 }
 
-#[test]
-fn a_seed_repeats() {
-    assert_repeatable(&[(7, 1)]);
-}
-
-/// With several members, the order in which the runtime wakes waiters matters. Seed 303 would
+/// The order in which the runtime wakes waiters matters. Seed 303 would
 /// depend on the system time, and seed 202 on the order in which a runtime drops its tasks.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs a seeded runtime: run `cargo sim-test`")]
-fn a_seed_repeats_with_several_members() {
-    assert_repeatable(&[(303, 3), (202, 5)]);
+fn a_seed_repeats() {
+    assert_repeatable(&[(7, 1), (303, 3), (202, 5)]);
 }
 
 /// Checks that each pair of seed and cluster size gives the same result regardless of other
