@@ -18,7 +18,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 const KEYS: u8 = 4;
-/// The same request as [`list`].
+/// JSON form of the range request that [`list`] returns.
 const LIST: &str = r#"{"key":"YQ==","range_end":"Yg=="}"#;
 
 fn list() -> RangeRequest {

@@ -373,6 +373,7 @@ async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
 
     server.freeze();
     let stall = async {
+        // The pause is the fault under test: it must outlast the TTL.
         tokio::time::sleep(Duration::from_secs(5)).await;
         server.go_on();
     };
