@@ -388,5 +388,4 @@ fn rank(result: &CheckResult) -> u8 {
 }
 
 #[cfg(test)]
-#[path = "schedule_tests.rs"]
 mod tests;

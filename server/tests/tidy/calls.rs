@@ -64,7 +64,7 @@ pub const CALLS: &[Call] = &[
             "server/src/transport/threads.rs",
             "bench/",
         ],
-        instead: "the server's work is tasks, listed at the head of node/mod.rs",
+        instead: "the server's work is tasks, listed at the head of node.rs",
     },
     Call {
         words: &["block_in_place", "block_on"],

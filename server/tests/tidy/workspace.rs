@@ -47,7 +47,9 @@ impl Source {
     }
 
     pub fn lies_in(&self, rooms: &[&str]) -> bool {
-        rooms.iter().any(|room| self.path.starts_with(room))
+        // The file `x.rs` belongs to the module whose other files are in `x/`.
+        let directory = self.path.replace(".rs", "/");
+        rooms.iter().any(|room| self.path.starts_with(room) || directory == *room)
     }
 }
 

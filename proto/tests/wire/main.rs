@@ -17,13 +17,13 @@ use tenure_proto::etcdserverpb::{Member, MemberAddRequest};
 
 /// The newest API. Ours must be equal to it.
 const NEWEST: [&str; 2] =
-    [include_str!("peer/etcd-3.8.0-alpha.0.txt"), include_str!("peer/grpcio-health-checking-1.85.1.txt")];
+    [include_str!("../peer/etcd-3.8.0-alpha.0.txt"), include_str!("../peer/grpcio-health-checking-1.85.1.txt")];
 
 /// Clients of older releases, by name. Our API may contain more than they know, but must not differ
 /// otherwise.
 const OLDER: [(&str, &str); 2] = [
-    ("etcd3 0.12", include_str!("peer/etcd3-0.12.0.txt")),
-    ("aetcd 1.0", include_str!("peer/aetcd-1.0.0.txt")),
+    ("etcd3 0.12", include_str!("../peer/etcd3-0.12.0.txt")),
+    ("aetcd 1.0", include_str!("../peer/aetcd-1.0.0.txt")),
 ];
 
 /// Facts in which an older client differs from us: the client, the fact, and why the difference is

@@ -19,12 +19,12 @@ use tenure_harness::{Etcd, NEW, OLD, Program, Server};
 
 #[test]
 fn etcdctl_3_5_is_told_the_same_by_tenure_as_by_etcd() {
-    compare(NEW, "session", include_str!("session.txt"));
+    compare(NEW, "session", include_str!("etcdctl/session.txt"));
 }
 
 #[test]
 fn etcdctl_3_4_is_told_the_same_by_tenure_as_by_etcd() {
-    compare(OLD, "session", include_str!("session.txt"));
+    compare(OLD, "session", include_str!("etcdctl/session.txt"));
 }
 
 /// Runs etcdctl's own performance check, one minute at 150 puts per second. Every put must succeed,
