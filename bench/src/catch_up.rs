@@ -71,7 +71,8 @@ impl CatchUp {
             caught_up
         };
         let (during, caught_up) = tokio::join!(run.finish(tasks, async {}), following);
-        let (during, caught_up) = (during?, caught_up?);
+        let during = during?;
+        let caught_up = caught_up?;
 
         let mut errors = before.counts.errors.clone();
         errors.merge(without.counts.errors.clone());

@@ -75,7 +75,8 @@ impl Cluster {
         let access = Arc::new(Access::new(starting.tls.clone(), None));
         for place in places(starting.members, &scratch.path, template.is_tls())? {
             let endpoint = place.client.parse::<Endpoint>().map_err(Failure::setup)?.with(&access);
-            let (command, log) = (template.fill(&place), scratch.path.join(format!("{}.log", place.name)));
+            let command = template.fill(&place);
+            let log = scratch.path.join(format!("{}.log", place.name));
             members.push(Member { process: Process::start(&command, &log)?, command, endpoint, log });
         }
         let mut cluster = Self { members, starting: starting.clone(), _scratch: scratch };
@@ -125,7 +126,8 @@ impl Cluster {
 
     /// Starts a stopped member again on the same data and ports. Returns the time of the start.
     pub(crate) fn start_again(&mut self, number: usize) -> Result<Instant, Failure> {
-        let (started, member) = (Instant::now(), &mut self.members[number]);
+        let started = Instant::now();
+        let member = &mut self.members[number];
         member.process = Process::start(&member.command, &member.log)?;
         Ok(started)
     }
@@ -159,7 +161,8 @@ impl Cluster {
                 }
             }
             if start.elapsed() > self.starting.ready_limit || self.starting.stop.is_set() {
-                let (program, log) = (&self.members[0].command.program, tail(&self.members[0].log));
+                let program = &self.members[0].command.program;
+                let log = tail(&self.members[0].log);
                 return Err(Failure::setup(format!("{program} did not answer in time: {failure}{log}")));
             }
             sleep(pause).await;

@@ -123,7 +123,9 @@ impl Place {
 
 /// Splits a text into words as a shell does, with support for blanks, quotes and backslashes only.
 fn split(text: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {
         match (quote, letter) {

@@ -143,8 +143,8 @@ impl Comparison {
         let name = self.names.first().map(String::as_str).unwrap_or_default();
         let mut table = Table::new(3, &["workload", "clients", "metric", name, "spread", "rounds"]);
         for row in &self.rows {
-            let (least, most) =
-                (row.a.iter().copied().reduce(f64::min), row.a.iter().copied().reduce(f64::max));
+            let least = row.a.iter().copied().reduce(f64::min);
+            let most = row.a.iter().copied().reduce(f64::max);
             table.row(vec![
                 row.workload.clone(),
                 row.clients.to_string(),

@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn a_span_holds_exactly_its_keys() {
-        let (keys, mut random) = (Keys::new("k", 5, 1000).unwrap(), SmallRng::seed_from_u64(1));
+        let keys = Keys::new("k", 5, 1000).unwrap();
+        let mut random = SmallRng::seed_from_u64(1);
         for _ in 0..100 {
             let (first, end) = keys.random_span(10, &mut random);
             let inside = (0..1000).map(|n| keys.key(n)).filter(|key| (&first..&end).contains(&key)).count();
@@ -183,7 +184,8 @@ mod tests {
     fn values_are_as_long_as_asked_and_differ() {
         let mut random = SmallRng::seed_from_u64(1);
         let values = Values::new(256, &mut random);
-        let (one, two) = (values.random(&mut random), values.random(&mut random));
+        let one = values.random(&mut random);
+        let two = values.random(&mut random);
         assert_eq!((one.len(), two.len()), (256, 256));
         assert_ne!(one, two);
         assert_eq!(Values::new(0, &mut random).random(&mut random).len(), 0);

@@ -95,7 +95,8 @@ impl Failover {
             () = session.stop.wait() => {}
         }
         let (away, slowest) = {
-            let (ledger, now) = (locked(ledger), Instant::now());
+            let ledger = locked(ledger);
+            let now = Instant::now();
             (ledger.longest_anywhere(now), ledger.longest_of(&survivors, now))
         };
 

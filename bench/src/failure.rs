@@ -62,7 +62,8 @@ impl Failure {
 /// Decodes a gRPC message, which is percent-encoded. Some servers encode even blanks. Invalid
 /// escapes are kept unchanged.
 fn unescaped(message: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::with_capacity(message.len()), message.as_bytes());
+    let mut bytes = Vec::with_capacity(message.len());
+    let mut rest = message.as_bytes();
     while let Some((first, after)) = rest.split_first() {
         let hex = after.first_chunk::<2>().filter(|_| *first == b'%');
         let byte = hex.and_then(|hex| u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());

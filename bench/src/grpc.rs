@@ -340,7 +340,8 @@ mod tests {
             wire.extend_from_slice(text.as_bytes());
         }
         for cut in 0..=wire.len() {
-            let (mut unread, mut found) = (BytesMut::new(), Vec::new());
+            let mut unread = BytesMut::new();
+            let mut found = Vec::new();
             for chunk in [&wire[..cut], &wire[cut..]] {
                 unread.extend_from_slice(chunk);
                 while let Some(message) = take_message(&mut unread).unwrap() {

@@ -133,8 +133,8 @@ impl Outcome {
         if let Some(violation) = self.violations.first() {
             return Some(violation.clone());
         }
-        let (errors, example) =
-            (self.errors.total(), self.errors.main().map(|f| f.to_string()).unwrap_or_default());
+        let errors = self.errors.total();
+        let example = self.errors.main().map(|f| f.to_string()).unwrap_or_default();
         if self.operations == 0 {
             return Some(format!("nothing was done; {errors} errors {example}"));
         }

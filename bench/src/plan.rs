@@ -213,11 +213,13 @@ impl Plan {
                 restart::measure(cluster, &session, &load, self.restart_by).await
             }
             Deed::Failover => {
-                let (rounds, rate) = (self.failover_rounds, self.failover_rate);
+                let rounds = self.failover_rounds;
+                let rate = self.failover_rate;
                 Failover { rounds, rate, limit: self.ready_limit }.measure(cluster, &session).await
             }
             Deed::CatchUp => {
-                let (writes, by) = (self.catch_up_writes, self.catch_up_by);
+                let writes = self.catch_up_writes;
+                let by = self.catch_up_by;
                 CatchUp { writes, by, limit: self.ready_limit }.measure(cluster, &session).await
             }
         }

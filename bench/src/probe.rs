@@ -145,7 +145,8 @@ impl Probe {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // `opened` is the number of the current connection. It distinguishes failures of earlier
         // connections from those of this one.
-        let (mut connection, mut opened) = (None, 0_u64);
+        let mut connection = None;
+        let mut opened = 0_u64;
         let mut calls = JoinSet::new();
         loop {
             ticks.tick().await;
@@ -173,8 +174,11 @@ impl Probe {
     ) -> impl Future<Output = Option<u64>> + Send + use<> {
         let key = self.keys.random(&mut self.random);
         let value = self.values.random(&mut self.random);
-        let (member, kind, ledger) = (self.member, self.kind, self.ledger.clone());
-        let (mut put, mut range) = (connection.method(PUT), connection.method(RANGE));
+        let member = self.member;
+        let kind = self.kind;
+        let ledger = self.ledger.clone();
+        let mut put = connection.method(PUT);
+        let mut range = connection.method(RANGE);
         async move {
             let sent = Instant::now();
             let call = async {
@@ -230,7 +234,8 @@ mod tests {
     fn a_member_serves_again_once_it_answered_both_kinds_sent_since() {
         let mut ledger = Ledger::new(2);
         let since = Instant::now();
-        let (before, after) = (since.checked_sub(Duration::from_millis(1)), since + Duration::from_millis(1));
+        let before = since.checked_sub(Duration::from_millis(1));
+        let after = since + Duration::from_millis(1);
         ledger.succeeded(0, Kind::Put, before.unwrap_or(since), after);
         ledger.succeeded(0, Kind::Get, after, after);
         assert_eq!(ledger.unserved(&[0], since).as_deref(), Some("no put succeeded at member 0"));

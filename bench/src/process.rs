@@ -40,7 +40,8 @@ impl Sample {
             fs::read_to_string(&path)
                 .map_err(|e| Failure::setup(format!("read {path}: {e}; is the process alive?")))
         };
-        let (stat, status) = (read("stat")?, read("status")?);
+        let stat = read("stat")?;
+        let status = read("status")?;
         let odd =
             |file: &str| Failure::setup(format!("/proc/{pid}/{file} is not in the form Linux documents"));
         let ticks = cpu_ticks(&stat).ok_or_else(|| odd("stat"))?;
@@ -117,7 +118,8 @@ mod tests {
         let times = |of: &[(&str, u64)]| {
             ThreadTimes(of.iter().map(|(id, ms)| ((*id).into(), Duration::from_millis(*ms))).collect())
         };
-        let (before, after) = (times(&[("1", 900), ("2", 10)]), times(&[("1", 950), ("2", 80), ("3", 60)]));
+        let before = times(&[("1", 900), ("2", 10)]);
+        let after = times(&[("1", 950), ("2", 80), ("3", 60)]);
         assert_eq!(after.busiest_since(&before), Some(Duration::from_millis(70)));
         assert_eq!(times(&[]).busiest_since(&before), None);
         assert!(!ThreadTimes::of(&[std::process::id()]).0.is_empty());

@@ -61,7 +61,8 @@ fn draw(
         let start = Instant::now();
         loop {
             tokio::time::sleep(REDRAW_EVERY).await;
-            let (count, elapsed) = (done.load(Ordering::Relaxed), start.elapsed());
+            let count = done.load(Ordering::Relaxed);
+            let elapsed = start.elapsed();
             let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
             shown.set_position(if total.is_some() { count } else { elapsed_ms });
             shown.set_message(format!("{count}, {:.0}/s", count as f64 / elapsed.as_secs_f64()));

@@ -37,7 +37,8 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         outcome.workload.clone(),
         format!("{} clients, {} connections", outcome.clients, outcome.connections),
     ]);
-    let (done, seconds) = (number(outcome.operations as f64), outcome.span.elapsed.as_secs_f64());
+    let done = number(outcome.operations as f64);
+    let seconds = outcome.span.elapsed.as_secs_f64();
     let rate =
         if outcome.has_throughput { format!(": {}/s", number(outcome.per_second())) } else { String::new() };
     lines.row(vec![outcome.unit.to_owned(), format!("{done} in {seconds:.2} s{rate}")]);
@@ -47,7 +48,8 @@ pub(crate) fn text(outcome: &Outcome) -> String {
             outcome.server_cpu_us().filter(|_| outcome.has_throughput),
             server.cpu.as_secs_f64() / seconds,
         );
-        let (peak, rss) = (number(server.peak_rss_bytes as f64 / MIB), number(server.rss_bytes as f64 / MIB));
+        let peak = number(server.peak_rss_bytes as f64 / MIB);
+        let rss = number(server.rss_bytes as f64 / MIB);
         lines.row(vec!["server".to_owned(), format!("{cpu}; peak RSS {peak} MiB, RSS {rss} MiB")]);
         if let Some(us) = outcome.busiest_thread_us().filter(|_| outcome.has_throughput) {
             let text = format!("CPU {} µs/op, the limit on a machine with many cores", number(us));

@@ -45,8 +45,8 @@ pub(crate) async fn measure(
     let signal = if ending == Ending::Kill { Signal::KILL } else { Signal::TERM };
 
     let started = cluster.restart(signal).await?;
-    let (first, last) =
-        (session.endpoints[0].clone(), session.keys.key(outcome.operations.saturating_sub(1)));
+    let first = session.endpoints[0].clone();
+    let last = session.keys.key(outcome.operations.saturating_sub(1));
     let read = RangeRequest { key: last, ..Default::default() };
     let connection = cluster
         .until(POLL, async || {

@@ -69,7 +69,8 @@ impl Session {
 
     /// Starts a run of this session's clients.
     pub(crate) fn begin(&self, label: &'static str, limit: Limit) -> Arc<Run> {
-        let (stop, server_pids) = (self.stop.clone(), self.server_pids.clone());
+        let stop = self.stop.clone();
+        let server_pids = self.server_pids.clone();
         Run::begin(label, limit, self.load.clients, self.progress, stop, server_pids)
     }
 

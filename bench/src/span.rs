@@ -31,7 +31,8 @@ impl Meter {
     /// Starts the measurement. The elapsed time counts from `start`, which must be only shortly
     /// before.
     pub(crate) fn begin(start: Instant, server_pids: &[u32]) -> Result<Self, Failure> {
-        let (client, server) = (Sample::of_self()?, sample(server_pids)?);
+        let client = Sample::of_self()?;
+        let server = sample(server_pids)?;
         Ok(Self {
             start,
             server_pids: server_pids.to_vec(),

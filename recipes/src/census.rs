@@ -112,7 +112,9 @@ pub struct CensusBuilder {
 
 impl CensusBuilder {
     pub fn new(root: Root) -> CensusBuilder {
-        let (queue, service, alive) = ((String::new(), 0), String::new(), BTreeSet::new());
+        let queue = (String::new(), 0);
+        let service = String::new();
+        let alive = BTreeSet::new();
         CensusBuilder { root, so_far: Census::default(), queue, service, alive }
     }
 
@@ -202,7 +204,8 @@ impl KeyEvent {
     /// every change, so it must be fast.
     pub fn classify(root: &Root, key: &[u8], came: bool) -> Option<KeyEvent> {
         let mut words = key.strip_prefix(root.as_bytes())?.split(|byte| *byte == b'/');
-        let (kind, _name) = (words.next()?, words.next()?);
+        let kind = words.next()?;
+        let _name = words.next()?;
         let deeds = match (kind, words.next(), words.next()) {
             (b"session", None, None) => (KeyEvent::SessionOpened, Some(KeyEvent::SessionEnded)),
             (b"lock", Some(b"holder" | b"upgraded"), Some(_)) => {

@@ -80,7 +80,8 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
     let Some(KeyRole::Leader(epoch)) = keys.role(key) else { return Ok(()) };
     let state = elections.read(&keys).await?;
     let Some(term) = state.leading().filter(|term| term.epoch == epoch) else { return Ok(()) };
-    let (name, token) = (name.to_owned(), term.token);
+    let name = name.to_owned();
+    let token = term.token;
     let request = ElectionResignRequest { name, token, closing: true, ..ElectionResignRequest::default() };
     elections.resign(&request).await.map(|_| ())
 }

@@ -106,7 +106,8 @@ fn unescape(name: &str) -> Option<Vec<u8>> {
     while let Some(byte) = bytes.next() {
         if byte == b'%' {
             let mut digit = || bytes.next().and_then(|byte| char::from(byte).to_digit(16));
-            let (high, low) = (digit()?, digit()?);
+            let high = digit()?;
+            let low = digit()?;
             key.push((high << 4 | low) as u8);
         } else if stands_for_itself(byte) {
             key.push(byte);

@@ -128,7 +128,8 @@ fn unescape(segment: &[u8]) -> Option<String> {
             continue;
         }
         let mut digit = || bytes.next().and_then(|byte| (*byte as char).to_digit(16));
-        let (high, low) = (digit()?, digit()?);
+        let high = digit()?;
+        let low = digit()?;
         name.push((high << 4 | low) as u8);
     }
     String::from_utf8(name).ok()

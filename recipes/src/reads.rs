@@ -37,7 +37,8 @@ impl Reads {
 
     /// Adds a range and the maximum number of keys to return; 0: all.
     pub fn range(mut self, (from, to): (Vec<u8>, Vec<u8>), limit: i64) -> Reads {
-        let (key, range_end) = (from.into(), to.into());
+        let key = from.into();
+        let range_end = to.into();
         self.0.push(RangeRequest { key, range_end, limit, ..RangeRequest::default() });
         self
     }

@@ -231,7 +231,8 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
     };
     let role = segments.split_off(segments.len().min(2));
     let mut segments = segments.into_iter();
-    let (kind, name) = (segments.next().unwrap_or_default(), segments.next().unwrap_or_default());
+    let kind = segments.next().unwrap_or_default();
+    let name = segments.next().unwrap_or_default();
     let own = OWN_KINDS.contains(&&*kind);
     (!own).then_some(Belonging { key, kind, name, role })
 }

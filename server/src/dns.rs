@@ -293,7 +293,9 @@ impl Dns {
     /// Returns the data of the SOA record.
     fn authority(&self) -> Vec<u8> {
         let serial = self.clock.unix_seconds() as u32;
-        let (refresh, retry, expire) = (60, 10, 3_600);
+        let refresh = 60;
+        let retry = 10;
+        let expire = 3_600;
         let numbers = [serial, refresh, retry, expire, LEADER_TTL_S];
         let mut data = [self.name_of("ns"), self.name_of("hostmaster")].concat();
         data.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));

@@ -137,7 +137,8 @@ impl<S: GrpcRoutes> Service<Request<Body>> for Gateway<S> {
         if is_grpc(&request) {
             return Box::pin(self.service.call(request));
         }
-        let (shared, service) = (self.shared.clone(), self.service.clone());
+        let shared = self.shared.clone();
+        let service = self.service.clone();
         Box::pin(async move { Ok(answer(&shared, service, request).await) })
     }
 }

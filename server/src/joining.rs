@@ -180,15 +180,18 @@ fn joined(bootstrap: &Bootstrap, answers: &[ClusterDescription]) -> Result<Ident
     };
     let urls = addresses(&cluster.members);
     if let Some(other) = running(answers).find(|answer| answer.cluster != cluster.cluster) {
-        let (found, asked) = (ClusterId(cluster.cluster), ClusterId(other.cluster));
+        let found = ClusterId(cluster.cluster);
+        let asked = ClusterId(other.cluster);
         return Err(Error::AnotherCluster { found, asked, urls });
     }
     if !token_fits(&bootstrap.token, &cluster.token) {
-        let (found, asked) = (cluster.token.clone(), bootstrap.token.clone());
+        let found = cluster.token.clone();
+        let asked = bootstrap.token.clone();
         return Err(Error::AnotherToken { found, asked, urls });
     }
     let named = listed_members(bootstrap, cluster);
-    let (found, asked) = (cluster.members.len(), named.len());
+    let found = cluster.members.len();
+    let asked = named.len();
     if found != asked {
         return Err(Error::CountUnequal { found, asked, cluster: urls });
     }

@@ -241,7 +241,8 @@ impl Node {
         let watches = Watches::new(view.clone(), settings.recent_change_bytes_max);
         let counting = Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone()));
         let (sweeper, sweeping) = Sweeper::new(view.clone(), settings.sweep);
-        let (own, limits @ Limits { timeout, .. }) = (settings.member, limits(&settings));
+        let own = settings.member;
+        let limits @ Limits { timeout, .. } = limits(&settings);
         let following = members::MembershipFollower::new(own, view.clone(), peers.clone());
         let outlets = Arc::new(ApplyListeners {
             watches: watches.clone(),

@@ -397,7 +397,9 @@ mod tests {
 
     #[test]
     fn a_member_that_was_removed_is_told_so_and_heeds_it() {
-        let (here, gone, other) = (peers(0xc, 1), peers(0xc, 2), peers(0xc, 3));
+        let here = peers(0xc, 1);
+        let gone = peers(0xc, 2);
+        let other = peers(0xc, 3);
         here.set_removed([2].into_iter());
         let refusal = here.caller(gone.address(1, ()).metadata()).expect_err("it was removed");
         other.note_refusal(&refusal);

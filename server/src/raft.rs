@@ -183,7 +183,8 @@ impl Consensus {
             options.meters.clone(),
         );
         let machine = machine.map_err(StartError::new)?;
-        let (heavy_log, applied) = (machine.snapshot_due(), machine.applied_index());
+        let heavy_log = machine.snapshot_due();
+        let applied = machine.applied_index();
         guard.set_applied_at_start(*applied.borrow());
 
         let contacts = Contacts::default();

@@ -109,7 +109,8 @@ pub async fn serve<O, C, S, B>(
     {
         // The listener is dropped as soon as no more connections are accepted, so that clients do
         // not wait in its queue.
-        let (mut incoming, mut stopping) = (pin!(incoming), pin!(stopping));
+        let mut incoming = pin!(incoming);
+        let mut stopping = pin!(stopping);
         for accepted in 1_u64.. {
             if accepted.is_multiple_of(ACCEPTS_PER_TURN) {
                 tokio::task::yield_now().await;
@@ -121,7 +122,9 @@ pub async fn serve<O, C, S, B>(
                 open = incoming.next() => open,
             };
             let Some(open) = open else { break };
-            let (service, limits, closing) = (service.clone(), limits.clone(), closing.clone());
+            let service = service.clone();
+            let limits = limits.clone();
+            let closing = closing.clone();
             threads.spawn(async move {
                 // An error means that the client has gone, or that no more files can be open.
                 if let Ok(connection) = open() {
@@ -170,7 +173,8 @@ async fn serve_connection<C, S, B>(
             service.call(request).await.map(|response| response.map(Paced::new))
         }
     });
-    let (connection, requests) = (TokioIo::new(Paced::new(connection)), Requests::default());
+    let connection = TokioIo::new(Paced::new(connection));
+    let requests = Requests::default();
     let builder = limits.builder(requests.clone());
     if limits.http1 {
         let connection = builder.serve_connection_with_upgrades(connection, answer);

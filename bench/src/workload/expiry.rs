@@ -87,7 +87,8 @@ impl Expiry {
     }
 
     fn outcome(&self, session: &Session, verdict: Verdict, span: Span) -> Outcome {
-        let (early, never) = (verdict.early, verdict.never);
+        let early = verdict.early;
+        let never = verdict.never;
         let counts = verdict.lateness.clone();
         let mut outcome = Outcome::of_requests(session, "expiry", Measured { counts, span });
         outcome.unit = "leases";
@@ -168,7 +169,8 @@ impl Verdict {
 
     /// Adds the broken guarantees to the outcome.
     pub(super) fn complain(&self, session: &Session, patience_s: u64, outcome: &mut Outcome) {
-        let (early, never) = (self.early, self.never);
+        let early = self.early;
+        let never = self.never;
         if early > 0 {
             outcome.violations.push(format!("{early} leases expired before their time"));
         }
@@ -192,7 +194,8 @@ impl Caller for Lessee {
     async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
         let sent = Instant::now();
         let granted = lease::grant(&mut self.grant, self.ttl).await?;
-        let (answered, ttl) = (Instant::now(), Duration::from_secs(granted.ttl.unsigned_abs()));
+        let answered = Instant::now();
+        let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
         let put = PutRequest {
             key: self.keys.key(turn.number),
             value: self.values.random(&mut self.random),

@@ -102,7 +102,8 @@ impl Renewer {
     }
 
     async fn renew(mut self, run: &Arc<Run>, lane: usize) -> Result<(), Failure> {
-        let (mut turn, mut over) = (None, false);
+        let mut turn = None;
+        let mut over = false;
         loop {
             if turn.is_none() && !over && self.unanswered < self.window {
                 turn = run.turn();

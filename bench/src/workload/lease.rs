@@ -90,7 +90,8 @@ pub(crate) async fn revoke_many(
     connections: &[Connection],
     ids: Vec<i64>,
 ) -> Result<(), Failure> {
-    let (count, ids) = (ids.len() as u64, Arc::new(ids));
+    let count = ids.len() as u64;
+    let ids = Arc::new(ids);
     let make =
         |connection: &Connection, _| Revoker { revoke: connection.method(LEASE_REVOKE), ids: ids.clone() };
     session.prepare("revoking", count, connections, make).await.map(drop)

@@ -45,7 +45,8 @@ impl Load {
         limit.total = Some(limit.total.unwrap_or(u64::MAX).min(requests));
         limit.warmup = Duration::ZERO;
 
-        let (values, written) = (session.values(), Arc::new(AtomicU64::new(0)));
+        let values = session.values();
+        let written = Arc::new(AtomicU64::new(0));
         let callers = session.callers(&connections, |connection, n| {
             Filler::new(session, connection, n, batch, values.clone(), written.clone())
         });
@@ -61,7 +62,8 @@ impl Load {
 /// Writes each key of the session once.
 pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Result<(), Failure> {
     let batch = bounded(Load::default().batch, session);
-    let (values, written) = (session.values(), Arc::new(AtomicU64::new(0)));
+    let values = session.values();
+    let written = Arc::new(AtomicU64::new(0));
     let make = |connection: &Connection, n| {
         Filler::new(session, connection, n, batch, values.clone(), written.clone())
     };

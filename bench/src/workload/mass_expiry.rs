@@ -139,7 +139,8 @@ async fn renew(mut method: Method, mine: Vec<(usize, Granted)>) -> Result<Vec<(u
         return Ok(mine);
     }
     let (mut out, mut incoming) = method.open().await?;
-    let (mut unanswered, mut renewed) = (HashMap::new(), Vec::with_capacity(mine.len()));
+    let mut unanswered = HashMap::new();
+    let mut renewed = Vec::with_capacity(mine.len());
     let mut waiting = mine.iter();
     while renewed.len() < mine.len() {
         while unanswered.len() < WINDOW {
@@ -155,7 +156,8 @@ async fn renew(mut method: Method, mine: Vec<(usize, Granted)>) -> Result<Vec<(u
         if answer.ttl <= 0 {
             return Err(Failure::setup("a lease was gone before all were granted: use a longer --ttl"));
         }
-        let (answered, ttl) = (Instant::now(), Duration::from_secs(answer.ttl.unsigned_abs()));
+        let answered = Instant::now();
+        let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
         renewed.push((place, Granted { id: answer.id, sent, answered, ttl }));
     }
     Ok(renewed)

@@ -21,7 +21,8 @@ pub(crate) struct Put {
 
 impl Put {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
-        let (connections, values) = (session.connect().await?, session.values());
+        let connections = session.connect().await?;
+        let values = session.values();
         let callers = session.callers(&connections, |connection, n| {
             Putter::new(session, connection, n, values.clone(), self.sequential)
         });
@@ -47,7 +48,8 @@ impl Putter {
         values: Values,
         sequential: bool,
     ) -> Self {
-        let (keys, random) = (session.keys.clone(), session.random(n));
+        let keys = session.keys.clone();
+        let random = session.random(n);
         Self { method: connection.method(PUT), keys, values, random, sequential }
     }
 }

@@ -42,13 +42,15 @@ pub(crate) enum By {
 
 impl Txn {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
-        let (keys_needed, available) = (self.shared.max(1) + session.load.clients as u64, session.keys.count);
+        let keys_needed = self.shared.max(1) + session.load.clients as u64;
+        let available = session.keys.count;
         if keys_needed > available.saturating_add(1) {
             return Err(Failure::setup(format!(
                 "{available} keys are too few, use --keys {keys_needed} or more"
             )));
         }
-        let (connections, values) = (session.connect().await?, session.values());
+        let connections = session.connect().await?;
+        let values = session.values();
         let callers = session.callers(&connections, |connection, n| {
             let (first, count) = if self.shared == 0 { (n as u64, 1) } else { (0, self.shared) };
             Swapper {
@@ -63,7 +65,8 @@ impl Txn {
         });
         let measured = session.drive("txn", callers).await?;
         let name = if self.shared == 0 { "txn".to_owned() } else { format!("txn-shared-{}", self.shared) };
-        let (swapped, all) = (measured.counts.count(SWAPPED), measured.counts.all().len());
+        let swapped = measured.counts.count(SWAPPED);
+        let all = measured.counts.all().len();
         let mut outcome = Outcome::of_requests(session, name, measured);
         outcome.facts.push(Metric::neither(
             "swapped",

@@ -65,11 +65,14 @@ impl Watch {
 
         let epoch = Instant::now();
         let run = session.begin("watch", session.load.limit.clone());
-        let (delivered, acknowledged) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let delivered = Arc::new(AtomicU64::new(0));
+        let acknowledged = Arc::new(AtomicU64::new(0));
         let (end, ended) = tokio::sync::watch::channel(false);
         let mut receiving = JoinSet::new();
         for (lane, mut stream) in streams.into_iter().enumerate() {
-            let (run, delivered, mut ended) = (run.clone(), delivered.clone(), ended.clone());
+            let run = run.clone();
+            let delivered = delivered.clone();
+            let mut ended = ended.clone();
             receiving.spawn(async move {
                 if let Err(failure) = stream.receive(&run, lane, epoch, &delivered, &mut ended).await {
                     run.fail(lane, &failure);
@@ -124,7 +127,8 @@ impl Watch {
         let of = |kind: &str| {
             outcome.kinds.iter().find(|(name, _)| *name == kind).map(|(_, histogram)| histogram.clone())
         };
-        let (events, puts) = (of(EVENT), of(PUT_KIND));
+        let events = of(EVENT);
+        let puts = of(PUT_KIND);
         outcome.facts.push(Metric::neither("watchers", "", f64::from(self.watchers)));
         let puts_per_s = puts.map_or(0.0, |puts| puts.len() as f64 / outcome.span.elapsed.as_secs_f64());
         outcome.facts.push(Metric::higher("puts", "/s", puts_per_s));
@@ -235,7 +239,8 @@ impl Stream {
 /// Waits until every watcher has received every acknowledged put, or until no event has arrived for
 /// `silence`.
 async fn drained(delivered: &AtomicU64, acknowledged: &AtomicU64, watchers: u64, silence: Duration) {
-    let (mut last, mut since) = (0, Instant::now());
+    let mut last = 0;
+    let mut since = Instant::now();
     loop {
         let now = delivered.load(Ordering::Relaxed);
         if now >= acknowledged.load(Ordering::Relaxed) * watchers || since.elapsed() > silence {

@@ -48,7 +48,8 @@ async fn puts_are_counted_and_timed() {
     assert_eq!(report["operations"], 500);
     assert_eq!(report["latency_us"]["count"], 500);
     assert_eq!(report["kinds"]["put"]["count"], 500);
-    let (p50, max) = (&report["latency_us"]["p50"], &report["latency_us"]["max"]);
+    let p50 = &report["latency_us"]["p50"];
+    let max = &report["latency_us"]["max"];
     assert!(p50.as_f64() > Some(0.0) && max.as_f64() >= p50.as_f64());
     assert!(report["throughput_per_s"].as_f64() > Some(0.0));
     assert_eq!(report["errors"], serde_json::json!({}));

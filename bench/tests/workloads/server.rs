@@ -237,7 +237,8 @@ impl Kv for Server {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let (mut state, txn) = (self.state(), request.into_inner());
+        let mut state = self.state();
+        let txn = request.into_inner();
         let succeeded = txn.compare.iter().all(|compare| state.holds(compare));
         state.revision += i64::from(succeeded);
         let mut responses = Vec::new();
@@ -287,7 +288,8 @@ impl Lease for Server {
         let mut state = self.state();
         state.grants += 1;
         state.entries += 1;
-        let (id, ttl) = (state.grants, request.get_ref().ttl);
+        let id = state.grants;
+        let ttl = request.get_ref().ttl;
         let lasts = Duration::from_secs(ttl.unsigned_abs());
         let end = Instant::now() + lasts;
         state.ends.insert(id, (lasts, end));
@@ -343,7 +345,8 @@ impl Watch for Server {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let ((out, answers), server) = (unbounded_channel(), self.clone());
+        let (out, answers) = unbounded_channel();
+        let server = self.clone();
         let mut requests = request.into_inner();
         tokio::spawn(async move {
             while let Some(Ok(request)) = requests.next().await {

@@ -283,7 +283,8 @@ pub struct Kill {
 
 impl Kill {
     pub async fn run(self) -> Result<(), Failure> {
-        let (session, reason) = (self.session, self.reason);
+        let session = self.session;
+        let reason = self.reason;
         let request =
             KillSessionRequest { session, reason, by: whoami::operator(), skip_delay: self.skip_delay };
         let response = self.endpoints.client()?.operate().kill_session(request).await?;

@@ -26,7 +26,8 @@ pub fn with_tip(mut error: Error) -> Error {
         Some(ContextValue::StyledStr(text)) => text.to_string(),
         _ => String::new(),
     };
-    let (argument, usage) = (text(ContextKind::InvalidArg), text(ContextKind::Usage));
+    let argument = text(ContextKind::InvalidArg);
+    let usage = text(ContextKind::Usage);
     let tip = match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let verb = text(ContextKind::InvalidSubcommand);

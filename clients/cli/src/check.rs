@@ -73,7 +73,8 @@ impl Checks {
             CheckTimes { every: self.every, timeout: self.check_timeout, failures: self.check_failures };
         let host = host.to_owned();
         instance.check(times, move || {
-            let (check, host) = (check.clone(), host.clone());
+            let check = check.clone();
+            let host = host.clone();
             async move {
                 let Verdict { health, reason } = check.ask(&host, port).await;
                 CheckResult { health, note: reason }
@@ -107,7 +108,8 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
     // The parent's end of the pipe is in the command.
     drop(command);
     let mut output = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
-    let (mut text, mut piece) = (Vec::new(), [0; 4 << 10]);
+    let mut text = Vec::new();
+    let mut piece = [0; 4 << 10];
     loop {
         match output.read(&mut piece).await? {
             0 => return Ok(script_verdict(&String::from_utf8_lossy(&text))),

@@ -157,7 +157,8 @@ impl Cluster {
     }
 
     fn arguments(&self, number: u16) -> Vec<String> {
-        let (client, peer) = (self.client_url(number), self.peer_url(number));
+        let client = self.client_url(number);
+        let peer = self.peer_url(number);
         let members: Vec<String> =
             (0..self.members).map(|other| format!("{}={}", name(other), self.peer_url(other))).collect();
         let data_dir = self.dir.join(name(number)).display().to_string();

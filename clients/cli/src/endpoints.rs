@@ -186,7 +186,8 @@ pub async fn explained(done: Result<u8, Failure>) -> Result<u8, Failure> {
         (0, _) => nobody(&failure.to_string()),
         (_, true) => return done,
         (answering, false) => {
-            let (members, needed) = (found.members, found.members / 2 + 1);
+            let members = found.members;
+            let needed = found.members / 2 + 1;
             let answers = if answering == 1 { "answers" } else { "answer" };
             let need = match answering < needed {
                 true => format!("{needed} are needed: start the others"),

@@ -135,7 +135,9 @@ impl Get {
     async fn all(&self, client: &Client, key: Vec<u8>, end: &[u8]) -> Result<(), Failure> {
         // An empty prefix starts at the smallest possible key.
         let mut from = if key.is_empty() { vec![0] } else { key };
-        let (mut revision, mut page, mut left) = (self.rev, PAGE_KEYS_FIRST, self.limit);
+        let mut revision = self.rev;
+        let mut page = PAGE_KEYS_FIRST;
+        let mut left = self.limit;
         let mut printer = Printer::new(self.output.unwrap_or(Format::Table));
         loop {
             let limit = if self.limit > 0 { page.min(left) } else { page };
@@ -184,7 +186,8 @@ impl Get {
 /// Returns the number of keys for the next page, estimated from the sizes in the last one.
 fn next_page(pairs: &[KeyValue]) -> i64 {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-    let (keys, bytes) = (pairs.len().max(1) as i64, bytes.max(1) as i64);
+    let keys = pairs.len().max(1) as i64;
+    let bytes = bytes.max(1) as i64;
     (PAGE_BYTES / (bytes / keys).max(1)).clamp(1, PAGE_KEYS_MAX)
 }
 

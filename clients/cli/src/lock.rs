@@ -102,7 +102,8 @@ impl LockCommand {
 
 impl Sem {
     pub async fn run(self) -> Result<u8, Failure> {
-        let (permits, capacity) = (self.permits, self.capacity);
+        let permits = self.permits;
+        let capacity = self.capacity;
         self.waiting.run(&self.name, |lock| lock.permits(permits, capacity)).await
     }
 }

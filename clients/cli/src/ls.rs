@@ -183,7 +183,8 @@ fn election_row(election: &Election) -> Vec<String> {
     let waiting = election.candidates.to_string();
     match election.term.as_ref().filter(|_| !election.vacant) {
         Some(term) => {
-            let (leader, value) = (leader(term), value(term));
+            let leader = leader(term);
+            let value = value(term);
             vec![
                 election.name.clone(),
                 term.epoch.to_string(),

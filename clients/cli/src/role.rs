@@ -270,7 +270,8 @@ pub fn row(permission: &Permission) -> Vec<String> {
         Type::Write => "write",
         Type::Readwrite => "read and write",
     };
-    let (key, end) = (output::text(&permission.key), output::text(&permission.range_end));
+    let key = output::text(&permission.key);
+    let end = output::text(&permission.range_end);
     let prefix_end = tenure_client::end_of_prefix(&permission.key);
     let keys = match &permission.range_end[..] {
         [] => key,

@@ -156,7 +156,9 @@ impl Running {
     ) -> Result<u8, Failure> {
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
-        let (mut lost, mut asked, mut reporting) = (None, false, true);
+        let mut lost = None;
+        let mut asked = false;
+        let mut reporting = true;
         loop {
             if lost.is_some() {
                 self.enforce();

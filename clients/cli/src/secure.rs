@@ -116,7 +116,8 @@ impl Secure {
 
     /// Returns the authority in the folder. Creates it if there is none.
     fn authority(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
-        let (certificate, key) = (self.out.join("ca.crt"), self.out.join("ca.key"));
+        let certificate = self.out.join("ca.crt");
+        let key = self.out.join("ca.key");
         if certificate.exists() || key.exists() {
             let named = |path: &Path, error: &dyn std::fmt::Display| {
                 Failure::failed(format!("the authority's {} is of no use: {error}", path.display()))
@@ -203,7 +204,8 @@ impl Secure {
     ) -> Result<(), Failure> {
         // Not `with_extension`, which would cut a name with a dot.
         let named = |kind: &str| PathBuf::from(format!("{}.{kind}", stem.display()));
-        let (certificate, key) = (named("crt"), named("key"));
+        let certificate = named("crt");
+        let key = named("key");
         match (certificate.exists(), key.exists()) {
             (true, true) => return Ok(()),
             (false, false) => {}

@@ -104,7 +104,8 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
     }
     let holders = state.holders.iter().map(|holder| {
         let who = whoami::show(&holder.labels, &holder.owner_id);
-        let (token, since) = (holder.token.to_string(), span::ago(holder.since_unix_ms));
+        let token = holder.token.to_string();
+        let since = span::ago(holder.since_unix_ms);
         vec![who, format!("{:x}", holder.session_id), token, since, span::left(holder.remaining_s)]
     });
     let mut text = format!("lock {}\n", line(name));

@@ -53,7 +53,8 @@ pub fn render(source: &str, known: &Known) -> Rendered {
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_syntax(syntax());
     for (name, need) in FUNCTIONS {
-        let (known, lacking) = (known.clone(), lacking.clone());
+        let known = known.clone();
+        let lacking = lacking.clone();
         environment.add_function(name, move |argument: String| {
             let need = need(argument);
             known.get(&need).cloned().unwrap_or_else(|| {

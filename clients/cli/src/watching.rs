@@ -93,7 +93,8 @@ impl Watch {
             for event in change.events {
                 let put = event.r#type() == EventType::Put;
                 let pair = event.kv.unwrap_or_default();
-                let (what, key) = (if put { "put" } else { "del" }, output::text(&pair.key));
+                let what = if put { "put" } else { "del" };
+                let key = output::text(&pair.key);
                 say(&match self.output {
                     Format::Json if put => {
                         output::json_line(&json!({ "revision": change.revision, "put": pair_json(&pair) }))

@@ -31,7 +31,8 @@ pub struct Why {
 impl Why {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let (lock, election) = (inspect(&client, &self.name).await?, leading(&client, &self.name).await?);
+        let lock = inspect(&client, &self.name).await?;
+        let election = leading(&client, &self.name).await?;
         let mut paragraphs = Vec::new();
         if election.term.is_some() || !election.candidates.is_empty() {
             paragraphs.push(about_election(&self.name, &election));
@@ -97,7 +98,8 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
 fn holder(holder: &LockHolder) -> String {
     let who = whoami::show(&holder.labels, &holder.owner_id);
     let command = holder.labels.get("command").map(|command| format!(" (`{command}`)")).unwrap_or_default();
-    let (since, left) = (span::ago(holder.since_unix_ms), span::left(holder.remaining_s));
+    let since = span::ago(holder.since_unix_ms);
+    let left = span::left(holder.remaining_s);
     format!("{who}{command} for {since}, under token {}; if it is dead, it is free in {left}", holder.token)
 }
 

@@ -290,7 +290,8 @@ impl Client {
         let start = Moment::now();
         let give_up = start.after(span + self.options().request_timeout);
         let mut backoff = Backoff::default();
-        let (mut attempt, mut lost) = (1, false);
+        let mut attempt = 1;
+        let mut lost = false;
         loop {
             let left = give_up.since(Moment::now());
             let bound = match repeat {

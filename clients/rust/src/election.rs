@@ -396,7 +396,9 @@ impl Term {
     /// the term has ended.
     pub async fn proclaim(&self, value: impl Into<String>) -> Result<(), Error> {
         let seq = self.seq.fetch_add(1, Ordering::Relaxed) + 1;
-        let (name, token, value) = (self.name().to_owned(), self.token(), value.into());
+        let name = self.name().to_owned();
+        let token = self.token();
+        let value = value.into();
         let proclaim = ElectionProclaimRequest { name, token, seq, value };
         let ask = |channel, request| async move { elections(channel).proclaim(request).await };
         let done = self.session().client().call(Repeat::Harmless, proclaim, ask).await?;

@@ -97,7 +97,8 @@ const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-stat
 
 impl Fault {
     pub(crate) fn of(status: &Status) -> Fault {
-        let (text, reason) = (status.message(), reason(status));
+        let text = status.message();
+        let reason = reason(status);
         let proposed = !NOT_PROPOSED.contains(&text) && !REASONS_NOT_PROPOSED.contains(&reason.as_str());
         match status.code() {
             _ if never_sent(status) => Fault::NotConnected(root_cause(status)),

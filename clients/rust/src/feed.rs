@@ -83,7 +83,8 @@ impl<M: Clone, T> Feed<M, T> {
             tokio::time::sleep(self.backoff.pause()).await;
         }
 
-        let (open, question) = (self.open, &self.question);
+        let open = self.open;
+        let question = &self.question;
         self.stream = loop {
             match self.client.open(|channel| open(channel, question.clone())).await {
                 Ok(stream) => break Some(stream),

@@ -50,7 +50,9 @@ impl Registry {
             incarnation: unix_ms().max(1),
             ..Registration::default()
         };
-        let (takeover, health, check) = (false, Health::Passing, None);
+        let takeover = false;
+        let health = Health::Passing;
+        let check = None;
         Instance { client: self.client.clone(), registration, takeover, health, check }
     }
 
@@ -116,7 +118,9 @@ pub struct Instance {
 impl Instance {
     /// Adds an endpoint on which the instance listens. `name` states its purpose, such as `http`.
     pub fn endpoint(mut self, name: impl Into<String>, host: impl Into<String>, port: u16) -> Instance {
-        let (name, host, port) = (name.into(), host.into(), u32::from(port));
+        let name = name.into();
+        let host = host.into();
+        let port = u32::from(port);
         self.registration.endpoints.push(Endpoint { name, host, port, protocol: String::new() });
         self
     }
@@ -186,7 +190,8 @@ impl Instance {
     }
 
     pub async fn register(self) -> Result<Registered, Error> {
-        let (service, id) = (self.registration.service.clone(), self.registration.id.clone());
+        let service = self.registration.service.clone();
+        let id = self.registration.id.clone();
         let desired = Desired { registration: self.registration, health: self.health, note: String::new() };
         let sent = Moment::now();
         let reply = register(&self.client, &desired, self.takeover).await?;
@@ -328,7 +333,8 @@ impl Desired {
     fn heartbeat(&self) -> HeartbeatRequest {
         let (service, id) = self.identity();
         let incarnation = self.registration.incarnation;
-        let (health, note) = (self.health.into(), self.note.clone());
+        let health = self.health.into();
+        let note = self.note.clone();
         HeartbeatRequest { heartbeats: vec![Heartbeat { service, id, incarnation, health, note }] }
     }
 }

@@ -49,7 +49,8 @@ impl Primitives for Remote {
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
         let ask = |channel, request| async move { kv(channel).range(request).await };
-        let (key, revision) = (range.key.clone(), range.revision);
+        let key = range.key.clone();
+        let revision = range.revision;
         match self.client.call(Repeat::Harmless, range, ask).await {
             Err(Error::Compacted { .. }) => Err(self.compacted(key.to_vec(), revision).await),
             answer => answer.map_err(read),

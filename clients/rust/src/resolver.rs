@@ -115,7 +115,8 @@ impl Resolver {
 }
 
 async fn follow(mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>, tell: watch::Sender<Known>) {
-    let (mut mirror, mut opening) = (Mirror::default(), 0);
+    let mut mirror = Mirror::default();
+    let mut opening = 0;
     loop {
         let reply = match feed.next().await {
             Ok(reply) => reply,

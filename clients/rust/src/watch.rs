@@ -285,7 +285,8 @@ impl Watch {
             }
             return;
         }
-        let (whole, progress) = (!response.fragment, response.events.is_empty());
+        let whole = !response.fragment;
+        let progress = response.events.is_empty();
         self.progress.unanswered = 0;
         if !progress {
             (self.progress.revision, self.progress.revision_at_open) = (0, 0);

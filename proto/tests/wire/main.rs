@@ -16,8 +16,10 @@ use tenure_proto::DESCRIPTORS;
 use tenure_proto::etcdserverpb::{Member, MemberAddRequest};
 
 /// The newest API. Ours must be equal to it.
-const NEWEST: [&str; 2] =
-    [include_str!("../peer/etcd-3.8.0-alpha.0.txt"), include_str!("../peer/grpcio-health-checking-1.85.1.txt")];
+const NEWEST: [&str; 2] = [
+    include_str!("../peer/etcd-3.8.0-alpha.0.txt"),
+    include_str!("../peer/grpcio-health-checking-1.85.1.txt"),
+];
 
 /// Clients of older releases, by name. Our API may contain more than they know, but must not differ
 /// otherwise.
@@ -76,7 +78,8 @@ fn newest() -> Facts {
 
 #[test]
 fn ours_is_the_newest_api_no_less_and_no_more() {
-    let (ours, newest) = (facts::ours(&pool()), newest());
+    let ours = facts::ours(&pool());
+    let newest = newest();
     assert_eq!(
         facts::missing(&ours, &newest),
         Vec::<&str>::new(),

@@ -40,7 +40,8 @@ impl<P: Primitives> Elections<P> {
         may_reconnect: bool,
     ) -> Result<(State, Option<ElectionTerm>), Error> {
         wellformed::campaign(request)?;
-        let (id, session) = (&request.candidate_id, request.session_id);
+        let id = &request.candidate_id;
+        let session = request.session_id;
         let tracked = request.acquisition_id != 0;
         let is_own = |candidate: &Candidate| !tracked || candidate.acquisition_id == request.acquisition_id;
 
@@ -120,7 +121,8 @@ impl<P: Primitives> Elections<P> {
     ) -> Result<UpdateCandidateResponse, Error> {
         wellformed::update(request)?;
         let keys = self.keys(&request.name);
-        let (id, session) = (&request.candidate_id, request.session_id);
+        let id = &request.candidate_id;
+        let session = request.session_id;
         let mut tries = Tries::default();
         loop {
             let state = self.read(&keys).await?;
@@ -161,7 +163,8 @@ impl<P: Primitives> Elections<P> {
     pub async fn withdraw(&self, request: &WithdrawRequest) -> Result<WithdrawResponse, Error> {
         wellformed::candidate(&request.name, &request.candidate_id, request.session_id)?;
         let keys = self.keys(&request.name);
-        let (id, session) = (&request.candidate_id, request.session_id);
+        let id = &request.candidate_id;
+        let session = request.session_id;
         let mut tries = Tries::default();
         loop {
             let state = self.read(&keys).await?;
@@ -169,7 +172,8 @@ impl<P: Primitives> Elections<P> {
                 Ok(WithdrawResponse { header: header(revision), outcome: outcome.into() })
             };
             if let Some(term) = state.led_by(id, session) {
-                let (name, token) = (request.name.clone(), term.token);
+                let name = request.name.clone();
+                let token = term.token;
                 // A switchover to a candidate that is gone must not keep the leader from leaving.
                 self.resign(&ElectionResignRequest { name: name.clone(), token, ..Default::default() })
                     .await?;

@@ -130,7 +130,8 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<S
         Some(_) | None => {}
     }
     let Some(term) = state.leading() else { return Verdict::Say(Switching::No(Reason::NoLeader)) };
-    let (id, session) = (&request.to_candidate_id, request.to_session_id);
+    let id = &request.to_candidate_id;
+    let session = request.to_session_id;
     let leads = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);
     if term.leader.as_ref().is_some_and(leads) {
         return Verdict::Say(Switching::Leads(term.clone()));

@@ -97,7 +97,8 @@ impl<P: Primitives> TransferProgress<P> {
             }
             Switching::Leads(term) => {
                 self.over = true;
-                let (epoch, token) = (term.epoch, term.token);
+                let epoch = term.epoch;
+                let token = term.token;
                 TransferEvent { phase: Phase::Committed.into(), epoch, token, ..event }
             }
             Switching::No(reason) => {

@@ -187,7 +187,8 @@ async fn look<P: Primitives>(
         failure: vec![op(Request::RequestRange(own))],
     };
     let answer = primitives.txn(txn).await?;
-    let (there, revision) = (answer.succeeded, revision(&answer));
+    let there = answer.succeeded;
+    let revision = revision(&answer);
     let before = answer.responses.into_iter().find_map(kvs).and_then(|kvs| kvs.into_iter().next());
     Ok((there, before.map(|kv| kv.key).filter(|_| there), revision))
 }
@@ -228,7 +229,8 @@ enum First<A, B> {
 
 /// Returns the result that is ready first, preferring our own key's.
 async fn first<A, B>(own: impl Future<Output = A>, ahead: impl Future<Output = B>) -> First<A, B> {
-    let (mut own, mut ahead) = (pin!(own), pin!(ahead));
+    let mut own = pin!(own);
+    let mut ahead = pin!(ahead);
     poll_fn(|context| {
         if let Poll::Ready(told) = own.as_mut().poll(context) {
             return Poll::Ready(First::Own(told));

@@ -110,7 +110,8 @@ impl<P: Primitives> Call<'_, P> {
             return self.grant(step, &request, &terms, &sights, revision).await;
         };
 
-        let (spec, sight) = (&request.locks[obstacle], &sights[obstacle]);
+        let spec = &request.locks[obstacle];
+        let sight = &sights[obstacle];
         let fresh = Fresh::Since(revision);
         // If others wait already, they and the server's reconciler complete overdue transitions.
         let behind = sight.seen.record.holders > 0 && self.somebody_waits(spec, sight, revision).await?;
@@ -241,7 +242,8 @@ impl<P: Primitives> Call<'_, P> {
             }
         }
         let mut found = reads.run(self.primitives, fresh).await?;
-        let (mut sights, mut own) = (Vec::with_capacity(request.locks.len()), false);
+        let mut sights = Vec::with_capacity(request.locks.len());
+        let mut own = false;
         for spec in &request.locks {
             let seen = Seen::of(found.take_one().as_ref())?;
             let mut sight = ReadLock { seen, policy: LockPolicy::default(), policy_written: None };
@@ -285,7 +287,8 @@ impl<P: Primitives> Call<'_, P> {
         sight: &ReadLock,
         revision: i64,
     ) -> Result<bool, Failure> {
-        let (keys, line) = (Keys::new(self.root, &spec.name), &sight.seen.record.line);
+        let keys = Keys::new(self.root, &spec.name);
+        let line = &sight.seen.record.line;
         let head = waiting(self.primitives, &keys, line, 1, Fresh::Since(revision)).await?;
         Ok(!head.is_empty())
     }
@@ -361,7 +364,8 @@ impl<P: Primitives> Call<'_, P> {
             false => step.run(self.primitives).await,
         };
         let Some(revision) = done(ran, request)? else { return Ok(None) };
-        let (owner, locks) = (request.owner.clone(), request.locks.clone());
+        let owner = request.owner.clone();
+        let locks = request.locks.clone();
         Ok(Some(Acquired::Queued(QueuePlace { owner, locks, number, revision })))
     }
 

@@ -64,7 +64,8 @@ pub(super) async fn claim<P: Primitives>(
                 let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
                 if let Some(kv) = found.take_one() {
                     let Entry { number, queued, .. } = Entry::of(root, &kv)?;
-                    let (owner, locks) = (owner.clone(), queued.locks);
+                    let owner = owner.clone();
+                    let locks = queued.locks;
                     let queued = QueuePlace { owner, locks, number, revision: found.revision };
                     return Ok((Claim::Waiting(queued), found.revision));
                 }
@@ -81,7 +82,8 @@ fn held_of(owner: &Owner, found: &mut Found) -> Result<Option<Grant>, Failure> {
     let mut held = None;
     for upgraded in [false, true] {
         if let Some(kv) = found.take_one() {
-            let (owner, token) = (owner.clone(), kv.create_revision);
+            let owner = owner.clone();
+            let token = kv.create_revision;
             held = Some(Grant { owner, upgraded, token, holding: decode(&kv)? });
         }
     }

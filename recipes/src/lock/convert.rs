@@ -72,7 +72,8 @@ pub async fn convert<P: Primitives>(
                 fresh = Fresh::Now;
                 continue;
             }
-            let (grant, busy) = (as_it_is, !same);
+            let grant = as_it_is;
+            let busy = !same;
             return Ok(if busy {
                 Converted::Busy { grant, revision }
             } else {

@@ -59,7 +59,9 @@ pub fn follow<P: Primitives>(
     check::name("lock", name)?;
     owner.check()?;
     let spec = [LockSpec { name: name.to_owned(), ..LockSpec::default() }];
-    let (primitives, root, owner) = (primitives.clone(), root.clone(), owner.clone());
+    let primitives = primitives.clone();
+    let root = root.clone();
+    let owner = owner.clone();
     Ok(AcquireProgress { primitives, root, spec, owner, state: State::Look(Fresh::Now), pending: None })
 }
 

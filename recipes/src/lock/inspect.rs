@@ -123,7 +123,8 @@ pub(super) fn brief(name: &str, record: &LockRecord) -> LockSummary {
 }
 
 async fn count<P: Primitives>(primitives: &P, from: Vec<u8>, to: Vec<u8>) -> Result<i64, Failure> {
-    let (key, range_end) = (from.into(), to.into());
+    let key = from.into();
+    let range_end = to.into();
     let range =
         RangeRequest { key, range_end, count_only: true, serializable: true, ..RangeRequest::default() };
     Ok(primitives.range(range).await?.count)

@@ -130,7 +130,8 @@ struct Call<'a, P> {
 
 impl<P: Primitives> Call<'_, P> {
     async fn end(&self) -> Result<Option<i64>, Error> {
-        let (mut fresh, mut perhaps) = (Fresh::Any, false);
+        let mut fresh = Fresh::Any;
+        let mut perhaps = false;
         for _ in 0..TRIES_MAX {
             let (seen, revision) = Seen::read(self.primitives, &self.keys(), fresh).await?;
             let Some(held) = self.find(&seen, fresh == Fresh::Any, Fresh::Since(revision)).await? else {

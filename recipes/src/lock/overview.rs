@@ -47,7 +47,9 @@ pub async fn list<P: Primitives>(
     let (_, end) = root.below(&[KIND]);
     let begin = root.key(&[KIND, prefix]);
     let mut from = if after.is_empty() { begin } else { begin.max(root.below(&[KIND, after]).1) };
-    let (mut locks, mut revision, mut fresh) = (Vec::new(), 0, Fresh::Now);
+    let mut locks = Vec::new();
+    let mut revision = 0;
+    let mut fresh = Fresh::Now;
     loop {
         let mut found = Reads::default().range((from, end.clone()), 1).run(primitives, fresh).await?;
         (revision, fresh) = (revision.max(found.revision), Fresh::Since(found.revision));
@@ -79,7 +81,8 @@ impl Overview {
         (from, to): (Vec<u8>, Vec<u8>),
     ) -> Result<(Overview, i64), Failure> {
         let mut overview = Overview::default();
-        let (mut key, mut revision) = (from, 0);
+        let mut key = from;
+        let mut revision = 0;
         loop {
             let range = RangeRequest {
                 key: key.clone().into(),

@@ -179,7 +179,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         record.mode = holding.mode;
         match holding.mode() {
             LockMode::Exclusive => {
-                let (session, owner) = (owner.session, owner.id.clone());
+                let session = owner.session;
+                let owner = owner.id.clone();
                 record.exclusive =
                     Some(LockHolderId { session, owner, upgraded, acquisition_id: holding.acquisition_id });
                 record.delay_s = holding.delay_s;
@@ -268,7 +269,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         if record == seen.record {
             return;
         }
-        let (passed, head) = (&first[..passed], blocked.as_ref());
+        let passed = &first[..passed];
+        let head = blocked.as_ref();
         self.nobody_between(&keys, &seen.record.line, passed, head, emptied || past);
         self.step.unchanged(keys.state(), seen.written);
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
@@ -324,8 +326,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
             };
             if !turn {
                 if spec.name != name {
-                    let (key, written) =
-                        (Keys::new(self.root, &spec.name).state(), self.work(&spec.name).seen.written);
+                    let key = Keys::new(self.root, &spec.name).state();
+                    let written = self.work(&spec.name).seen.written;
                     self.step.unchanged(key, written);
                 }
                 return Ok(false);
@@ -380,7 +382,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
                 work.record.more = true;
                 return Ok(None);
             }
-            let (line, looked) = (work.seen.record.line.clone(), work.looked);
+            let line = work.seen.record.line.clone();
+            let looked = work.looked;
             let passed = work.first.clone();
             let (first, rest) = self.read_first(name, &line, GRANTS_MAX + 1, looked).await?;
             let work = self.work(name);

@@ -44,7 +44,8 @@ pub(super) async fn reconcile_once<P: Primitives>(
     name: &str,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
-    let (mut fresh, mut helped) = (Fresh::Any, false);
+    let mut fresh = Fresh::Any;
+    let mut helped = false;
     for _ in 0..TRIES_MAX {
         let (seen, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
         if seen.written == 0 {

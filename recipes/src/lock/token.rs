@@ -64,7 +64,9 @@ pub async fn holder<P: Primitives>(
 
 pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<Floor<P>, Error> {
     checked::name("lock", name)?;
-    let (primitives, root, name) = (primitives.clone(), root.clone(), name.to_owned());
+    let primitives = primitives.clone();
+    let root = root.clone();
+    let name = name.to_owned();
     Ok(Floor { primitives, root, name, changes: None, told: 0 })
 }
 

@@ -50,7 +50,8 @@ pub fn watch<P: Primitives>(
         check::name("lock", name)?;
         root.below(&[KIND, name])
     };
-    let (primitives, root) = (primitives.clone(), root.clone());
+    let primitives = primitives.clone();
+    let root = root.clone();
     Ok(LocksWatch {
         primitives,
         root,

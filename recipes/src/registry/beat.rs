@@ -135,8 +135,9 @@ impl<P: Primitives> Registry<P> {
         counted: &mut Option<bool>,
     ) -> Result<Option<HeartbeatResult>, Failure> {
         let key = |kind| self.keys.instance_key(kind, &beat.service, &beat.id);
-        let (instance, alive, loss) =
-            (key(InstanceKey::Instance), key(InstanceKey::Alive), key(InstanceKey::Loss));
+        let instance = key(InstanceKey::Instance);
+        let alive = key(InstanceKey::Alive);
+        let loss = key(InstanceKey::Loss);
         let policy = self.keys.policy(&beat.service);
         let (_, [held, sign, policy]) = read_these(&self.primitives, [&instance, &alive, &policy]).await?;
         let held = match held.and_then(StoredInstance::decode) {

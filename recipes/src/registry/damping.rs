@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn who_flaps_changes_nothing() {
-        let (mut damping, policy) = (Damping::default(), policy(1, 2));
+        let mut damping = Damping::default();
+        let policy = policy(1, 2);
         for _ in 0..100 {
             assert!(!damping.differs(WHO, Health::Passing, Health::Critical, &policy));
             damping.forget("web", "1");
@@ -103,7 +104,8 @@ mod tests {
 
     #[test]
     fn equal_reports_in_a_row_count_and_others_begin_anew() {
-        let (mut damping, policy) = (Damping::default(), policy(2, 3));
+        let mut damping = Damping::default();
+        let policy = policy(2, 3);
         let mut report = |written, reported| damping.differs(WHO, written, reported, &policy);
         assert!(!report(Health::Passing, Health::Critical));
         assert!(!report(Health::Passing, Health::Critical));
@@ -118,13 +120,15 @@ mod tests {
 
     #[test]
     fn the_first_word_after_the_start_is_believed() {
-        let (mut damping, policy) = (Damping::default(), policy(5, 5));
+        let mut damping = Damping::default();
+        let policy = policy(5, 5);
         assert!(damping.differs(WHO, Health::Starting, Health::Critical, &policy));
     }
 
     #[test]
     fn memory_is_bounded() {
-        let (mut damping, policy) = (Damping::default(), policy(1, 2));
+        let mut damping = Damping::default();
+        let policy = policy(1, 2);
         for number in 0..STREAKS_MAX + 10 {
             let id = number.to_string();
             damping.differs(("web", &id, 1), Health::Passing, Health::Critical, &policy);

@@ -34,8 +34,10 @@ impl<P: Primitives> Registry<P> {
     /// Completes a drain after its deadline. Returns false if the state has changed.
     pub(super) async fn end_drain(&self, service: &str, id: &str) -> Result<bool, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
-        let (instance, timer) = (key(InstanceKey::Instance), key(InstanceKey::DrainTimer));
-        let (alive, draining) = (key(InstanceKey::Alive), key(InstanceKey::Draining));
+        let instance = key(InstanceKey::Instance);
+        let timer = key(InstanceKey::DrainTimer);
+        let alive = key(InstanceKey::Alive);
+        let draining = key(InstanceKey::Draining);
         let (_, [held, alive]) = read_these(&self.primitives, [&instance, &alive]).await?;
         let over = |transition: Transition| transition.absent(&timer);
         // Clean up after an instance that is gone, or has returned without the drain.

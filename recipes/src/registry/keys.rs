@@ -145,7 +145,9 @@ impl Keys {
         if segments.next()? != REGISTRY {
             return None;
         }
-        let (service, what, id) = (segments.next()?, segments.next()?, segments.next());
+        let service = segments.next()?;
+        let what = segments.next()?;
+        let id = segments.next();
         if segments.next().is_some() {
             return None;
         }

@@ -119,7 +119,8 @@ impl<P: Primitives> Registry<P> {
         keys_only: bool,
         mut take: impl FnMut(KeyValue),
     ) -> Result<i64, Failure> {
-        let (mut from, mut revision) = (from.clone(), revision);
+        let mut from = from.clone();
+        let mut revision = revision;
         let mut serializable = freshness == Freshness::AtHand;
         loop {
             let range = RangeRequest {

@@ -21,8 +21,8 @@ const READ_AT_ONCE: usize = 100;
 impl<P: Primitives> Registry<P> {
     /// Updates all instances once, and deletes the marker when all match the policy.
     pub(super) async fn project(&self, service: &str, mark: &KeyValue) -> Result<(), Failure> {
-        let (policy_key, mark_key) =
-            (self.keys.policy(service), self.keys.service_key(ServiceKey::Projecting, service));
+        let policy_key = self.keys.policy(service);
+        let mark_key = self.keys.service_key(ServiceKey::Projecting, service);
         let (_, [policy]) = read_these(&self.primitives, [&policy_key]).await?;
         let wanted = policy::decoded(policy.as_ref()).projections;
         let mut behind = Vec::new();

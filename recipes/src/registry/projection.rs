@@ -61,7 +61,8 @@ impl Transition {
     /// Adds the changes of an instance's projected keys to a transition; `None` stands for a
     /// missing record.
     pub fn project(self, before: Option<&InstanceRecord>, after: Option<&InstanceRecord>) -> Transition {
-        let (before, after) = (before.map(shown).unwrap_or_default(), after.map(shown).unwrap_or_default());
+        let before = before.map(shown).unwrap_or_default();
+        let after = after.map(shown).unwrap_or_default();
         let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
         let came = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
         let came = came.map(|(key, value)| (key.clone(), Some(value.clone())));
@@ -106,7 +107,8 @@ pub fn well_formed(projections: &[Projection], root: &Root) -> Result<(), Refusa
         }
         let prefix = prefix(projection).unwrap_or_default();
         if prefix.starts_with(root.as_bytes()) || root.as_bytes().starts_with(&prefix) {
-            let (prefix, root) = (String::from_utf8_lossy(&prefix), String::from_utf8_lossy(root.as_bytes()));
+            let prefix = String::from_utf8_lossy(&prefix);
+            let root = String::from_utf8_lossy(root.as_bytes());
             return Err(invalid(format!(
                 "a projection to {prefix:?} would write what is the registry's own ({root:?}); choose another place"
             )));
@@ -162,7 +164,8 @@ fn naming(Endpoint { host, port, .. }: &Endpoint) -> String {
 
 /// CoreDNS reads a weight of 0 as none, which means 100.
 fn skydns(Endpoint { host, port, .. }: &Endpoint, weight: u32, into: &SkyDns) -> String {
-    let (weight, ttl_s) = (weight.max(1), if into.ttl_s > 0 { into.ttl_s } else { TTL_S });
+    let weight = weight.max(1);
+    let ttl_s = if into.ttl_s > 0 { into.ttl_s } else { TTL_S };
     format!(r#"{{"host":"{host}","port":{port},"weight":{weight},"ttl":{ttl_s}}}"#)
 }
 
@@ -214,7 +217,8 @@ mod tests {
     }
 
     fn into_skydns(domain: &str, path: &str) -> Projection {
-        let (domain, path) = (domain.to_owned(), path.to_owned());
+        let domain = domain.to_owned();
+        let path = path.to_owned();
         Projection { into: Some(Into::Skydns(SkyDns { domain, path, ttl_s: 0 })), endpoint: String::new() }
     }
 
@@ -291,7 +295,8 @@ mod tests {
         for path in ["skydns", "/", "/a/b", "/_tenure", "/a b"] {
             assert!(refused(&[into_skydns("web.local", path)]), "{path:?}");
         }
-        let (outer, inner) = (into_skydns("local", ""), into_skydns("web.local", ""));
+        let outer = into_skydns("local", "");
+        let inner = into_skydns("web.local", "");
         assert!(overlap(&outer, &inner) && refused(&[outer.clone(), inner.clone()]));
         assert!(overlap(&into_naming("/skydns/local"), &inner));
         assert!(!overlap(&into_naming("web"), &into_naming("web2")));

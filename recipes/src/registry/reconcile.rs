@@ -206,8 +206,9 @@ impl<P: Primitives> Registry<P> {
     ) -> Transition {
         let of = held.registration();
         let key = |kind| self.keys.instance_key(kind, &of.service, &of.id);
-        let (instance, alive, loss) =
-            (key(InstanceKey::Instance), key(InstanceKey::Alive), key(InstanceKey::Loss));
+        let instance = key(InstanceKey::Instance);
+        let alive = key(InstanceKey::Alive);
+        let loss = key(InstanceKey::Loss);
         let record = InstanceRecord {
             lost: how != Rewrite::TakenBack,
             health_since_unix_ms: self.now_unix_ms(),

@@ -61,7 +61,8 @@ fn keys_are_named_as_etcds_clients_name_them() {
 
 #[test]
 fn each_goes_when_the_one_before_him_has_gone() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let line: Vec<Waiting> = (1..=20).map(|lease| come(&store, &mut tasks, lease)).collect();
     tasks.settle();
     let mut last = 0;
@@ -80,7 +81,8 @@ fn each_goes_when_the_one_before_him_has_gone() {
 /// only after all earlier waiters have left.
 #[test]
 fn who_loses_his_lease_while_waiting_is_told_at_once() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let line: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
     tasks.settle();
     store.expire(2);
@@ -94,7 +96,8 @@ fn who_loses_his_lease_while_waiting_is_told_at_once() {
 
 #[test]
 fn who_goes_together_with_the_one_before_him_holds_nothing() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let first = come(&store, &mut tasks, 1);
     let second = come(&store, &mut tasks, 2);
     tasks.settle();
@@ -110,7 +113,8 @@ fn who_goes_together_with_the_one_before_him_holds_nothing() {
 
 #[test]
 fn a_second_call_of_a_lease_stands_where_the_first_does() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let first = come(&store, &mut tasks, 1);
     let second = come(&store, &mut tasks, 2);
     tasks.settle();
@@ -118,7 +122,8 @@ fn a_second_call_of_a_lease_stands_where_the_first_does() {
     tasks.settle();
     unlock(&store, front(&first).key);
     tasks.settle();
-    let (first, repeat) = (front(&second), front(&repeat));
+    let first = front(&second);
+    let repeat = front(&repeat);
     assert_eq!(first.create_revision, repeat.create_revision);
     assert_eq!((first.fresh, repeat.fresh), (true, false));
     assert_eq!(repeat.value, Bytes::from("2"));
@@ -127,7 +132,8 @@ fn a_second_call_of_a_lease_stands_where_the_first_does() {
 #[test]
 fn a_lost_answer_takes_no_second_place() {
     for fault in [Fault::ReplyLost, Fault::RequestLost] {
-        let (store, mut tasks) = (Store::default(), Tasks::default());
+        let store = Store::default();
+        let mut tasks = Tasks::default();
         store.on_txn(0, fault);
         let waiting = come(&store, &mut tasks, 1);
         tasks.settle();
@@ -138,7 +144,8 @@ fn a_lost_answer_takes_no_second_place() {
 
 #[test]
 fn a_compaction_under_those_who_wait_changes_nothing() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let line: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
     tasks.settle();
     unlock(&store, front(&line[0]).key);
@@ -151,7 +158,8 @@ fn a_compaction_under_those_who_wait_changes_nothing() {
 
 #[test]
 fn only_the_own_place_is_given_up() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let waiting = come(&store, &mut tasks, 1);
     tasks.settle();
     let old = front(&waiting);
@@ -168,12 +176,14 @@ fn only_the_own_place_is_given_up() {
 
 #[test]
 fn only_who_has_the_key_proclaims_and_it_stays_on_its_lease() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let waiting = come(&store, &mut tasks, 1);
     tasks.settle();
     let place = front(&waiting);
     let proclaim = |created| {
-        let (store, key) = (store.clone(), place.key.clone());
+        let store = store.clone();
+        let key = place.key.clone();
         run(async move { election::proclaim(&store, &key, created, "new".into()).await }).unwrap()
     };
     assert_eq!(proclaim(place.create_revision + 1), None);
@@ -188,7 +198,8 @@ fn only_who_has_the_key_proclaims_and_it_stays_on_its_lease() {
 /// Starts an observer. Returns the values that it has reported, which grow while it runs.
 fn observe(store: &Store, tasks: &mut Tasks) -> Rc<RefCell<Vec<String>>> {
     let told = Rc::new(RefCell::new(Vec::new()));
-    let (store, telling) = (store.clone(), told.clone());
+    let store = store.clone();
+    let telling = told.clone();
     tasks.start(async move {
         let mut observer = Observer::begin(store, "l".into()).await.unwrap();
         while let Ok((leader, _)) = observer.next().await {
@@ -202,7 +213,8 @@ fn observe(store: &Store, tasks: &mut Tasks) -> Rc<RefCell<Vec<String>>> {
 /// leaders of that period, and takes the first candidate that writes a key for the leader.
 #[test]
 fn an_observer_misses_no_leader_and_takes_no_candidate_for_one() {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let told = observe(&store, &mut tasks);
     tasks.settle();
     assert!(told.borrow().is_empty());
@@ -251,7 +263,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// Checks that a waiter is told of its turn only if it was at the front at that revision, and that
 /// after each `Settle` the waiter at the front has been told.
 fn the_line_is_what_the_keys_say(steps: Vec<Step>) {
-    let (store, mut tasks) = (Store::default(), Tasks::default());
+    let store = Store::default();
+    let mut tasks = Tasks::default();
     let (mut waiting, mut told): (Vec<Waiting>, Vec<i64>) = (Vec::new(), Vec::new());
     for step in steps.into_iter().chain([Step::Settle]) {
         match step {

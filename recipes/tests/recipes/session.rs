@@ -17,7 +17,8 @@ fn wish(client_key: &str) -> OpenRequest {
 }
 
 fn open(store: &Store, unused: i64, client_key: &str) -> Result<Opened, Error> {
-    let (store, wish) = (store.clone(), wish(client_key));
+    let store = store.clone();
+    let wish = wish(client_key);
     run(async move { session::open(&store, &Root::server(), unused, &wish).await })
 }
 
@@ -113,7 +114,8 @@ fn a_session_is_renewed_whatever_became_of_earlier_answers() {
 #[test]
 fn who_ended_a_session_is_known_to_whoever_sees_its_keys_go() {
     for fault in [None, Some(Fault::ReplyLost), Some(Fault::RequestLost)] {
-        let (store, root) = (Store::default(), Root::server());
+        let store = Store::default();
+        let root = Root::server();
         open(&store, 11, "").unwrap();
         hold(&store, "/_tenure/lock/a/h", 11);
         let mut tasks = Tasks::default();
@@ -141,7 +143,8 @@ fn who_ended_a_session_is_known_to_whoever_sees_its_keys_go() {
 
 #[test]
 fn the_first_word_about_an_end_stays_and_is_forgotten_in_time() {
-    let (store, root) = (Store::default(), Root::server());
+    let store = Store::default();
+    let root = Root::server();
     open(&store, 11, "").unwrap();
     let acting = store.clone();
     let (closed, again) = run(async move {
@@ -152,7 +155,8 @@ fn the_first_word_about_an_end_stays_and_is_forgotten_in_time() {
     });
     assert_eq!((closed, again), (Ok(true), Ok(false)));
     let how = |store: &Store| {
-        let (store, root) = (store.clone(), root.clone());
+        let store = store.clone();
+        let root = root.clone();
         run(async move { session::ended(&store, &root, 11).await }).unwrap().map(|ended| ended.how())
     };
     assert_eq!(how(&store), Some(How::Closed));

@@ -193,7 +193,8 @@ impl DataDir {
     pub fn identity(&self, token: &str) -> Result<Option<Identity>, Error> {
         let Some(identity) = &self.identity else { return Ok(None) };
         if !identity.accepts(token) {
-            let (found, asked) = (identity.token.clone(), token.to_owned());
+            let found = identity.token.clone();
+            let asked = token.to_owned();
             return Err(Error::AnotherCluster { path: self.path.clone(), found, asked });
         }
         Ok(Some(identity.clone()))
@@ -302,7 +303,8 @@ fn parse(path: &Path, text: &str) -> Result<Identity, Error> {
     }
     let mut id =
         |name: &str| field(name).and_then(|hex| u64::from_str_radix(&hex, 16).ok()).ok_or_else(damaged);
-    let (cluster, member) = (ClusterId(id("cluster")?), MemberId(id("member")?));
+    let cluster = ClusterId(id("cluster")?);
+    let member = MemberId(id("member")?);
     let token = field("token").ok_or_else(damaged)?;
     let origin = match field("origin").as_deref() {
         Some("founded") => Origin::Founded,

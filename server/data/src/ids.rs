@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn order_does_not_name_a_cluster() {
-        let (a, b) = (MemberId(1), MemberId(u64::MAX));
+        let a = MemberId(1);
+        let b = MemberId(u64::MAX);
         assert_eq!(ClusterId::of(&[a, b]), ClusterId::of(&[b, a]));
         assert_ne!(ClusterId::of(&[a]), ClusterId::of(&[b]));
     }

@@ -53,7 +53,8 @@ pub fn check_agreement(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     }
     let applied = position.map_or(0, |position| position.index);
     let state = wal.state();
-    let (first, last) = (state.last_purged.map_or(0, |id| id.index), state.last.map_or(0, |id| id.index));
+    let first = state.last_purged.map_or(0, |id| id.index);
+    let last = state.last.map_or(0, |id| id.index);
     // Installing the leader's snapshot replaces the state first and the log in a second step, so
     // after a crash the log may still end earlier.
     if last < applied && !installed {

@@ -29,7 +29,8 @@ fn measure(dir: &Path, batch: u64, time: Duration) -> Result<(), Box<dyn Error>>
     let wal = Wal::open(Arc::new(Files), dir, WalOptions::default())?;
     let payload = Bytes::from(vec![7; 256]);
     let id = |index| LogId { term: 1, node: 1, index };
-    let (began, cpu) = (Instant::now(), cpu_us()?);
+    let began = Instant::now();
+    let cpu = cpu_us()?;
     let mut batches = Vec::new();
     let mut next = 1;
     while began.elapsed() < time {

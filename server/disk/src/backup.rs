@@ -46,7 +46,8 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     let mut stream = Stream { digest: Sha256::new(), written: 0, send, listening: true };
     stream.put(Bytes::from_static(MAGIC));
     stream.frame(Kind::Head, head);
-    let (mut records, mut pairs) = (0u64, 0u64);
+    let mut records = 0u64;
+    let mut pairs = 0u64;
     let mut body = BytesMut::with_capacity(FRAME_BYTES + 4096);
     for record in snapshot.records() {
         let (place, bytes): (Place, Bytes) = record?;

@@ -118,7 +118,8 @@ impl FakeDisk {
             _ => Chance(0),
         };
         // Either one page in `one_in` is lost, or only one in `one_in` survives.
-        let (one_in, rest_arrives) = (2 << chance.below(8), chance.below(2) == 0);
+        let one_in = 2 << chance.below(8);
+        let rest_arrives = chance.below(2) == 0;
         let names_kept = match loss {
             Loss::Everything | Loss::After(_) => 0,
             Loss::Nothing => names.len(),
@@ -419,7 +420,8 @@ fn place(content: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }
-    let (from, end) = (offset as usize, offset as usize + bytes.len());
+    let from = offset as usize;
+    let end = offset as usize + bytes.len();
     if content.len() < end {
         content.extend_from_slice(&vec![0; end - content.len()]);
     }

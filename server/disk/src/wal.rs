@@ -236,7 +236,8 @@ impl Wal {
         disk.create_dir(dir).map_err(io("create"))?;
         let recovered = recovery::recover(&*disk, dir)?;
         let Recovered { extent, map, start, prepared, empty, next_number, report } = recovered;
-        let (vote, committed) = (start.standing.vote, start.standing.committed);
+        let vote = start.standing.vote;
+        let committed = start.standing.committed;
 
         let stock = SegmentPool::open(disk, dir.to_owned(), &options, next_number, prepared);
         let stock = stock.map_err(io("start the threads for"))?;

@@ -179,7 +179,8 @@ mod tests {
             connection.write_all(answer.as_bytes()).await.unwrap();
             String::from_utf8(request[..length].to_vec()).unwrap()
         };
-        let (question, addresses) = (Question::Http("/healthz".into()), [address]);
+        let question = Question::Http("/healthz".into());
+        let addresses = [address];
         let (verdict, request) = tokio::join!(ask(&question, "db.example", &addresses), serving);
         assert!(request.starts_with("GET /healthz HTTP/1.1\r\n"), "{request}");
         assert!(request.contains(&format!("host: db.example:{}\r\n", address.port())), "{request}");

@@ -117,7 +117,9 @@ impl Client {
         };
         let journal = journal.clone();
         if self.flaws.proposes_anew && matches!(really, Ask::Put { .. }) {
-            let (desk, journal, again) = (desk.clone(), journal.clone(), really.clone());
+            let desk = desk.clone();
+            let journal = journal.clone();
+            let again = really.clone();
             member.spawn(async move {
                 tokio::time::sleep(IMPATIENCE).await;
                 if journal.told(exchange).is_none() {

@@ -42,7 +42,8 @@ pub struct Reads {
 /// A member did not begin to serve, or no other member led in time.
 pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> {
     let mut trio = Trio::start(seed, DELAY_MS)?;
-    let (written, reads) = (Arc::new(AtomicI64::new(0)), Arc::new(Mutex::new(Reads::default())));
+    let written = Arc::new(AtomicI64::new(0));
+    let reads = Arc::new(Mutex::new(Reads::default()));
     for member in 0..MEMBERS {
         for number in 0..WRITERS {
             trio.spawn(member, |desk| write(desk, number, written.clone()))?;

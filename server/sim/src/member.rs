@@ -161,7 +161,8 @@ impl Member {
             dice,
         };
         runtime.spawn(async move {
-            let (hall, outcome) = (life.hall.clone(), life.run(stopped).await);
+            let hall = life.hall.clone();
+            let outcome = life.run(stopped).await;
             hall.lock().ended = Some(outcome);
         });
         self.life = Some(Life {

@@ -216,7 +216,8 @@ impl Network {
 
     fn dial(&self, from: usize, to: usize) -> Dialling {
         let mut web = self.web.lock();
-        let (id, due_ms) = (web.number(), web.due(from, to));
+        let id = web.number();
+        let due_ms = web.due(from, to);
         web.dials.insert(id, Dial { from, to, due_ms, outcome: None, waker: None });
         Dialling { network: self.clone(), id }
     }
@@ -245,7 +246,8 @@ impl Web {
         let due: Vec<u64> =
             self.dials.iter().filter(|(_, dial)| ready(self, dial)).map(|(id, _)| *id).collect();
         for id in due {
-            let (from, to) = (self.dials[&id].from, self.dials[&id].to);
+            let from = self.dials[&id].from;
+            let to = self.dials[&id].to;
             let block = self.links[from][to].block;
             let outcome = if block == Some(Block::UnknownName) {
                 Err(io::ErrorKind::NotFound.into())
@@ -266,7 +268,8 @@ impl Web {
     }
 
     fn connect(&mut self, network: &Network, from: usize, to: usize) -> (Socket, Socket) {
-        let (there, back) = (self.number(), self.number());
+        let there = self.number();
+        let back = self.number();
         for (id, twin, from, to) in [(there, back, from, to), (back, there, to, from)] {
             self.pipes.insert(id, Pipe::new(from, to, twin));
         }
@@ -275,7 +278,8 @@ impl Web {
     }
 
     fn deliver(&mut self, wakers: &mut Vec<Waker>) {
-        let (mut resets, mut reset_twins) = (Vec::new(), Vec::new());
+        let mut resets = Vec::new();
+        let mut reset_twins = Vec::new();
         for (id, pipe) in &mut self.pipes {
             let link = self.links[pipe.from][pipe.to];
             let dropped = link.block == Some(Block::Drop) && *id < pipe.twin;

@@ -181,7 +181,8 @@ impl Trio {
 /// Writes a key, reads it back and keeps a lease alive, repeatedly.
 async fn work(desk: Desk, number: usize, seen: Arc<Mutex<Seen>>) {
     let request = async |ask: Ask| {
-        let (asked, began) = (format!("{ask:?}"), Instant::now());
+        let asked = format!("{ask:?}");
+        let began = Instant::now();
         let told = errand::run(&desk, ask).await;
         let mut seen = seen.lock();
         seen.slowest = seen.slowest.max(began.elapsed());

@@ -124,7 +124,8 @@ impl Happened {
 fn read(desk: &Desk, from: i64, upto: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
     let mut found: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     let mut damaged = None;
-    let (from, end) = (Place::first_of(Revision(from)), Place::first_of(Revision(upto + 1)));
+    let from = Place::first_of(Revision(from));
+    let end = Place::first_of(Revision(upto + 1));
     let scanned = desk.view.store().scan(from, end, &mut |place, record| {
         match KeyValue::decode(record.clone()) {
             Ok(kv) => found.entry(place.main).or_default().push(Event { place, record, kv }),

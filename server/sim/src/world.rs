@@ -280,7 +280,8 @@ impl World {
         for invariant in &mut self.invariants {
             let verdict = judge(&mut **invariant, &scene);
             if let Err(what) = verdict {
-                let (at_ms, hash) = (self.now_ms, self.journal.hash());
+                let at_ms = self.now_ms;
+                let hash = self.journal.hash();
                 return Err(Broken { law: invariant.law(), what, at_ms, hash });
             }
         }

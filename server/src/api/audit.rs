@@ -203,7 +203,9 @@ impl AuditLayer {
     pub fn new(config: &Config) -> Result<AuditLayer, Error> {
         let Some(path) = &config.auth.audit_log else { return Ok(AuditLayer { audit: None }) };
         let messages = messages();
-        let (log, member, calls) = (AuditLog::open(path)?, config.name.clone(), config.auth.audited);
+        let log = AuditLog::open(path)?;
+        let member = config.name.clone();
+        let calls = config.auth.audited;
         Ok(AuditLayer { audit: Some(Arc::new(Audit { log, member, calls, messages })) })
     }
 }
@@ -251,7 +253,8 @@ impl Call {
     /// Logs the call, if it has to be. Its response may be a stream in which something is refused
     /// later.
     fn answered(self, response: Response<Body>) -> Response<Body> {
-        let (origin, status) = (self.origin.clone(), Status::from_header_map(response.headers()));
+        let origin = self.origin.clone();
+        let status = Status::from_header_map(response.headers());
         let caller = response.extensions().get::<Caller>();
         let ended = status.is_some();
         let status = status.unwrap_or_else(|| Status::ok(""));

@@ -103,7 +103,8 @@ impl Auth for AuthService {
         let author = identity::author(&request)?;
         let machine = self.view.machine();
         let header = Some(self.headers.at(machine.revision()));
-        let (enabled, auth_revision) = (machine.auth().is_enabled(), machine.auth().revision());
+        let enabled = machine.auth().is_enabled();
+        let auth_revision = machine.auth().revision();
         let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
         if !author.user.is_empty() && machine.access(Some(&author)).is_ok() {
             // Tells a client that is known by its certificate which user it is.
@@ -234,7 +235,8 @@ impl Auth for AuthService {
         let author = identity::author(&request)?;
         let header = self.current().await?;
         let machine = self.view.machine();
-        let (auth, name) = (machine.auth(), &request.get_ref().role);
+        let auth = machine.auth();
+        let name = &request.get_ref().role;
         let access = machine.access(Some(&author)).map_err(status::denied)?;
         let has_role = auth.user(&author.user).is_some_and(|user| user.roles.contains(name));
         if !has_role {

@@ -43,7 +43,8 @@ impl Cluster for ClusterService {
         caller::admit(request.metadata(), &self.headers)?;
         let MemberAddRequest { peer_urls, is_learner } = request.into_inner();
         let (added, members) = self.members.add(&peer_urls, is_learner).await.map_err(status::of)?;
-        let (member, members) = (Some(member(&added)), listed(&members));
+        let member = Some(member(&added));
+        let members = listed(&members);
         Ok(Response::new(MemberAddResponse { header: self.header(), member, members }))
     }
 

@@ -92,7 +92,8 @@ impl ElectionsApi for ElectionsService {
         caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
         let author = identity::author(&request)?;
-        let (name, session) = (&request.get_ref().name, request.get_ref().session_id);
+        let name = &request.get_ref().name;
+        let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
         self.here.admit_acquisition(request.get_ref().acquisition_id).await.map_err(reason::failed)?;
         let answer = elections.stand(request.get_ref()).await.map_err(reason::of)?;
@@ -106,7 +107,8 @@ impl ElectionsApi for ElectionsService {
         caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
         let author = identity::author(&request)?;
-        let (name, session) = (&request.get_ref().name, request.get_ref().session_id);
+        let name = &request.get_ref().name;
+        let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
         let answer = elections.update_candidate(request.get_ref()).await.map_err(reason::of)?;
         Ok(Response::new(UpdateCandidateResponse { header: self.header(answer.header), ..answer }))
@@ -141,7 +143,8 @@ impl ElectionsApi for ElectionsService {
     ) -> Result<Response<WithdrawResponse>, Status> {
         caller::admit(request.metadata(), &self.headers)?;
         let author = identity::author(&request)?;
-        let (name, session) = (&request.get_ref().name, request.get_ref().session_id);
+        let name = &request.get_ref().name;
+        let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
         let answer = elections.withdraw(request.get_ref()).await.map_err(reason::of)?;
         Ok(Response::new(WithdrawResponse { header: self.header(answer.header), ..answer }))

@@ -156,7 +156,8 @@ pub struct IdentityLayer {
 
 impl IdentityLayer {
     pub fn new(node: &Node, credentials: Credentials) -> IdentityLayer {
-        let (permits, applied) = (node.permits(), node.consensus.applied());
+        let permits = node.permits();
+        let applied = node.consensus.applied();
         IdentityLayer { identities: Arc::new(Identities { permits, credentials, applied }) }
     }
 }
@@ -196,7 +197,8 @@ where
             request.extensions_mut().get_or_insert_default::<RequestOrigin>().caller = caller;
             return Answer::Direct(self.service.call(request));
         }
-        let (service, identities) = (self.service.clone(), self.identities.clone());
+        let service = self.service.clone();
+        let identities = self.identities.clone();
         Answer::Identified(Box::pin(identified(service, identities, request)))
     }
 }

@@ -118,7 +118,8 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         caller::admit(request.metadata(), &self.headers)?;
-        let (author, guards) = (identity::author(&request)?, caller::guards(request.metadata())?);
+        let author = identity::author(&request)?;
+        let guards = caller::guards(request.metadata())?;
         let request = request.into_inner();
         check::put(&request).map_err(|refusal| status::refused(&refusal))?;
         reserved::check(&request.key)?;
@@ -135,7 +136,8 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         caller::admit(request.metadata(), &self.headers)?;
-        let (author, guards) = (identity::author(&request)?, caller::guards(request.metadata())?);
+        let author = identity::author(&request)?;
+        let guards = caller::guards(request.metadata())?;
         let request = request.into_inner();
         check::delete_range(&request).map_err(|refusal| status::refused(&refusal))?;
         let operation = match reserved::remainder(&request)? {
@@ -154,7 +156,8 @@ impl Kv for KvService {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         caller::admit(request.metadata(), &self.headers)?;
-        let (author, guards) = (identity::author(&request)?, caller::guards(request.metadata())?);
+        let author = identity::author(&request)?;
+        let guards = caller::guards(request.metadata())?;
         let request = request.into_inner();
         check::txn(&request, self.txn_operations_max).map_err(|refusal| status::refused(&refusal))?;
         if txn::is_read_only(&request) && guards.is_empty() {
@@ -189,7 +192,8 @@ impl Kv for KvService {
         caller::admit(request.metadata(), &self.headers)?;
         let author = identity::author(&request)?;
         let request = request.into_inner();
-        let (revision, physical) = (Revision(request.revision), request.physical);
+        let revision = Revision(request.revision);
+        let physical = request.physical;
         let written = self.write(author, Operation::Compact(request), Vec::new()).await?;
         if physical {
             self.sweeper.swept(revision).await.map_err(status::of)?;
@@ -236,7 +240,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 fn chunks(mut whole: RangeResponse) -> Vec<RangeStreamResponse> {
     let kvs = std::mem::take(&mut whole.kvs);
-    let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     for kv in kvs {
         let full = if chunks.is_empty() { chunk.len() >= FIRST_CHUNK_KEYS } else { bytes >= CHUNK_BYTES };
         if full {

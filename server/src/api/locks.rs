@@ -53,7 +53,8 @@ impl Locks for LocksService {
         let here = claims::on_behalf(&self.here, &author, claims.clone()).await?;
         self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
 
-        let (wait, keep_place) = (wait(request.wait_ms)?, request.keep_place);
+        let wait = wait(request.wait_ms)?;
+        let keep_place = request.keep_place;
         let request = LockRequest {
             locks: request.locks,
             owner: Owner { session: request.session_id, id: request.owner_id },
@@ -154,7 +155,8 @@ impl Locks for LocksService {
         let inspected = claims::reading(&self.here, &author, &claims::to_read(LOCK, &name), inspect).await?;
         let lock::Inspected { lock, holders, waiters, policy, revision } = inspected;
         let header = self.header_at(revision);
-        let (lock, policy) = (Some(lock), Some(policy));
+        let lock = Some(lock);
+        let policy = Some(policy);
         Ok(reply::charged(InspectLockResponse { header, lock, holders, waiters, policy }, &self.budget))
     }
 
@@ -317,7 +319,8 @@ impl LocksService {
                 let name = &place.locks[0].name;
                 let ahead =
                     lock::ahead(&self.here, &self.root, name, &place.number).await.map_err(reason::failed)?;
-                let (header, obstacle) = (self.header(), Some(self.summary(name).await?));
+                let header = self.header();
+                let obstacle = Some(self.summary(name).await?);
                 AcquireLockResponse {
                     header,
                     outcome: AcquireOutcome::Queued.into(),
@@ -345,7 +348,8 @@ impl LocksService {
 
     fn granted(&self, order: &[String], mut grants: Vec<LockGrant>, revision: i64) -> AcquireLockResponse {
         grants.sort_by_key(|grant| order.iter().position(|name| *name == grant.name));
-        let (header, outcome) = (self.header_at(revision), AcquireOutcome::Granted.into());
+        let header = self.header_at(revision);
+        let outcome = AcquireOutcome::Granted.into();
         AcquireLockResponse { header, outcome, grants, ..Default::default() }
     }
 

@@ -75,7 +75,8 @@ impl Maintenance for MaintenanceService {
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         caller::admit_to_learner(request.metadata(), &self.headers)?;
-        let (progress, leadership) = (self.consensus.progress(), self.headers.leadership());
+        let progress = self.consensus.progress();
+        let leadership = self.headers.leadership();
         let machine = self.view.machine();
         let size = DatabaseSize::of(&machine);
         let alarms = machine.alarms().list(0, AlarmType::None);

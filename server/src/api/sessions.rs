@@ -160,7 +160,8 @@ impl Sessions for SessionService {
         self.check_may_acknowledge(&author, id).await?;
 
         self.resign(id).await.map_err(reason::of)?;
-        let (unused, now) = (self.here.unused_lease(), self.here.unix_ms());
+        let unused = self.here.unused_lease();
+        let now = self.here.unix_ms();
         acquisitions::acknowledge_all(&self.here, &Root::server(), id, now).await.map_err(reason::of)?;
         let closed = session::close(&self.here, &Root::server(), unused, id, now).await;
         let closed = closed.map_err(reason::of)?;

@@ -33,7 +33,8 @@ impl Election for ElectionService {
         let here = claims::on_behalf(&self.here, &author, claims.clone()).await?;
         let standing = HeldPlace::take(&here, name.clone(), lease, value.clone()).await;
         let standing = standing.map_err(status::of_recipe)?;
-        let (key, rev) = (standing.place.key.clone(), standing.place.create_revision);
+        let key = standing.place.key.clone();
+        let rev = standing.place.create_revision;
         if standing.place.value != value {
             let proclaimed = election::proclaim(&*here, &key, rev, value).await;
             proclaimed.map_err(status::of_recipe)?.ok_or_else(not_leader)?;

@@ -57,7 +57,8 @@ impl CheckResults {
         if !self.leadership.borrow().here {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
-        let (now_ms, unix_ms) = (self.clock.now_ms(), self.clock.unix_ms());
+        let now_ms = self.clock.now_ms();
+        let unix_ms = self.clock.unix_ms();
 
         // The leader may hold the lock for a pass over all instances.
         let schedule = self.schedule.clone();

@@ -292,7 +292,8 @@ impl Schedule {
             return Next::Nothing;
         }
         instance.reported = Some(found);
-        let (health, note) = (result.health, result.reason);
+        let health = result.health;
+        let note = result.reason;
         Next::Report(Heartbeat { service, id, incarnation: check.incarnation, health, note })
     }
 
@@ -336,7 +337,8 @@ impl Schedule {
             // Unless an answer says otherwise.
             instance.beat_ms = now_ms + 1_000;
             self.beats.insert((instance.beat_ms, name.clone()));
-            let (incarnation, (service, id)) = (instance.incarnation, name);
+            let incarnation = instance.incarnation;
+            let (service, id) = name;
             due.push(Heartbeat { service, id, incarnation, ..Heartbeat::default() });
         }
         due

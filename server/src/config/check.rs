@@ -179,8 +179,10 @@ fn warn_of_useless_urls(client: &[Url], peer: &[Url], speaks_tls: bool, warnings
 }
 
 fn raft(member: &MemberFlags, clustering: &ClusteringFlags, request: u64) -> Result<Raft, Error> {
-    let (heartbeat, election) = (member.heartbeat_interval, member.election_timeout);
-    let (heartbeat_ms, election_ms) = (heartbeat.as_millis(), election.as_millis());
+    let heartbeat = member.heartbeat_interval;
+    let election = member.election_timeout;
+    let heartbeat_ms = heartbeat.as_millis();
+    let election_ms = election.as_millis();
     let wrong = match () {
         () if heartbeat_ms == 0 => Some(format!("--heartbeat-interval must be >0 (set to {heartbeat_ms}ms)")),
         () if election_ms == 0 => Some(format!("--election-timeout must be >0 (set to {election_ms}ms)")),

@@ -90,7 +90,8 @@ mod tests {
     }
 
     fn taken(flag: &str, kind: Kind, value: &str) -> Result<(String, Vec<String>), String> {
-        let (mut given, mut warnings) = (given(value), Vec::new());
+        let mut given = given(value);
+        let mut warnings = Vec::new();
         taken_off(flag, kind, &mut given, &mut warnings).map_err(|error| error.message)?;
         Ok((given.value, warnings))
     }

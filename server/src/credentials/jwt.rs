@@ -211,7 +211,8 @@ mod tests {
     }
 
     fn jwt(method: &str, private_key: Option<&Path>, public_key: Option<&Path>) -> Result<Jwt, String> {
-        let (private_key, public_key) = (private_key.map(PathBuf::from), public_key.map(PathBuf::from));
+        let private_key = private_key.map(PathBuf::from);
+        let public_key = public_key.map(PathBuf::from);
         let lifetime = Duration::from_secs(60);
         Jwt::new(&JwtSettings { method: method.to_owned(), private_key, public_key, lifetime })
     }
@@ -225,11 +226,12 @@ mod tests {
             ("EdDSA", &rcgen::PKCS_ED25519),
         ] {
             let pair = rcgen::KeyPair::generate_for(algorithm).unwrap();
-            let (private, public) = (home.path().join("key"), home.path().join("pub"));
+            let private = home.path().join("key");
+            let public = home.path().join("pub");
             std::fs::write(&private, pair.serialize_pem()).unwrap();
             std::fs::write(&public, pair.public_key_pem()).unwrap();
-            let (signer, verifier) =
-                (jwt(method, Some(&private), None).unwrap(), jwt(method, None, Some(&public)).unwrap());
+            let signer = jwt(method, Some(&private), None).unwrap();
+            let verifier = jwt(method, None, Some(&public)).unwrap();
             for _several_signatures in 0..50 {
                 let text = signer.issue(&token(), 1_000).unwrap();
                 assert_eq!(verifier.read(text.as_bytes(), 1_059), Some((token(), 1_060)), "{method}");

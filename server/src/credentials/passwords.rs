@@ -62,7 +62,8 @@ impl Passwords {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(PasswordError::TooLong);
         }
-        let (cost, salt) = (self.cost, Dice::from_system().bytes());
+        let cost = self.cost;
+        let salt = Dice::from_system().bytes();
         let hashed = self.on_thread(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
         // The cost was checked with the flags.
         hashed.map(|parts| parts.to_string().into()).map_err(|_| PasswordError::Busy)
@@ -85,7 +86,9 @@ impl Passwords {
         if let Some(doublings) = failures.checked_sub(FAILURES_FREE) {
             tokio::time::sleep(DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX)).await;
         }
-        let (known, cost, matches) = (hash.is_some(), self.cost, self.matches.clone());
+        let known = hash.is_some();
+        let cost = self.cost;
+        let matches = self.matches.clone();
         let compare = move || match hash.as_deref().map(std::str::from_utf8) {
             // Many clients may log in as the same user at once. One comparison is enough for all.
             Some(Ok(_)) if matches.contains_key(&digest) => true,

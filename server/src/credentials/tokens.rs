@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn every_member_with_the_key_reads_a_token() {
         let clock = Arc::new(ManualClock::starting_at(1_000_000));
-        let (one, other) = (tokens(&clock), tokens(&clock));
+        let one = tokens(&clock);
+        let other = tokens(&clock);
         let text = one.issue(&token(), b"key").unwrap();
         assert_eq!(other.read(text.as_bytes(), b"key").as_deref(), Some(&token()));
         assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "it fits into a header");

@@ -122,7 +122,8 @@ impl Directory {
     }
 
     async fn read(&self, key: Vec<u8>, range_end: Vec<u8>) -> Result<RangeResponse, Failure> {
-        let (key, range_end) = (key.into(), range_end.into());
+        let key = key.into();
+        let range_end = range_end.into();
         self.here.range(RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() }).await
     }
 }

@@ -80,7 +80,8 @@ impl Question {
 pub fn read(packet: &[u8]) -> Result<Question, Option<Vec<u8>>> {
     let Some((header, rest)) = packet.split_at_checked(HEADER_BYTES) else { return Err(None) };
     let number = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-    let (id, flags) = (number(0), number(2));
+    let id = number(0);
+    let flags = number(2);
     // An answer is never answered, or two servers could keep each other busy for ever.
     if flags & RESPONSE != 0 {
         return Err(None);
@@ -127,7 +128,8 @@ impl<'a> Reader<'a> {
 
     /// Reads a name without references, as questions have them.
     fn name(&mut self) -> Option<Vec<String>> {
-        let (mut labels, mut length) = (Vec::new(), 1);
+        let mut labels = Vec::new();
+        let mut length = 1;
         loop {
             let count = usize::from(self.take(1)?[0]);
             if count == 0 {
@@ -146,7 +148,8 @@ impl<'a> Reader<'a> {
         let mut size = None;
         for _ in 0..records {
             self.name()?;
-            let (kind, class) = (self.number()?, self.number()?);
+            let kind = self.number()?;
+            let class = self.number()?;
             self.take(4)?;
             let length = usize::from(self.number()?);
             self.take(length)?;
@@ -227,7 +230,8 @@ impl Answer {
         };
         // A reference to a name has 14 bits.
         let place = u16::try_from(place).ok().filter(|place| *place < 1 << 14)?;
-        let (start, length) = (self.bytes.len() + 12, u16::try_from(data.len()).ok()?);
+        let start = self.bytes.len() + 12;
+        let length = u16::try_from(data.len()).ok()?;
         if start + data.len() > self.bytes_max {
             return None;
         }

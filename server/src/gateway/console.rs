@@ -194,7 +194,8 @@ fn decoded(body: &[u8], routes: &Routes) -> Result<Value, String> {
     };
     let mut all = Vec::with_capacity(records.len());
     for record in records {
-        let (key, value) = (bytes(&record["key"])?, bytes(&record["value"])?);
+        let key = bytes(&record["key"])?;
+        let value = bytes(&record["value"])?;
         let kind = stored::type_of(&key).and_then(|name| Some((name, routes.message(name)?)));
         all.push(match kind {
             Some((name, kind)) => {

@@ -115,7 +115,8 @@ async fn value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, 
     if announced > bytes_max && head.headers.contains_key(EXPECT) {
         return Err(too_large());
     }
-    let (mut value, mut length) = (BytesMut::new(), 0);
+    let mut value = BytesMut::new();
+    let mut length = 0;
     while let Some(frame) = body.frame().await {
         let frame = frame
             .map_err(|error| (StatusCode::BAD_REQUEST, format!("the value cannot be read: {error}\n")))?;
@@ -266,7 +267,8 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         if let Some(status) = Status::from_header_map(response.headers()).filter(|it| it.code() != Code::Ok) {
             return Err(status);
         }
-        let (mut body, mut messages) = (BodyStream::new(response.into_body()), Unframer::default());
+        let mut body = BodyStream::new(response.into_body());
+        let mut messages = Unframer::default();
         while let Some(piece) = body.next().await {
             messages.push(piece?.data_ref().map_or(&[][..], |piece| piece));
             while let Some(message) = messages.next() {

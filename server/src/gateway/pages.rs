@@ -103,7 +103,8 @@ impl Pages {
     }
 
     pub async fn answer(&self, method: &Method, uri: &Uri) -> Response<Body> {
-        let (path, query) = (uri.path(), uri.query().unwrap_or_default());
+        let path = uri.path();
+        let query = uri.query().unwrap_or_default();
         if !matches!(path, "/version" | "/health" | "/metrics" | prometheus::PATH)
             && !path.starts_with("/livez")
             && !path.starts_with("/readyz")
@@ -207,7 +208,8 @@ impl Pages {
         if chosen.is_empty() && !wanted.is_empty() {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
-        let (mut report, mut failed) = (String::new(), false);
+        let mut report = String::new();
+        let mut failed = false;
         for check in chosen {
             match self.check(check).await {
                 Ok(()) => report += &format!("[+]{} ok\n", check.name()),

@@ -26,7 +26,8 @@ pub fn http_status(code: Code) -> StatusCode {
 
 /// Returns the body of a failed unary call.
 pub fn unary(status: &Status) -> String {
-    let (code, text) = (status.code() as i32, json!(status.message()));
+    let code = status.code() as i32;
+    let text = json!(status.message());
     format!(r#"{{"error":{text},"code":{code},"message":{text}{}}}"#, details(status))
 }
 
@@ -42,8 +43,11 @@ fn details(status: &Status) -> String {
 
 /// Returns the last line of a failed stream.
 pub fn line(status: &Status) -> String {
-    let (code, http, text) = (status.code() as i32, http_status(status.code()), json!(status.message()));
-    let (number, name) = (http.as_u16(), json!(http.canonical_reason().unwrap_or_default()));
+    let code = status.code() as i32;
+    let http = http_status(status.code());
+    let text = json!(status.message());
+    let number = http.as_u16();
+    let name = json!(http.canonical_reason().unwrap_or_default());
     format!(
         "{{\"error\":{{\"grpc_code\":{code},\"http_code\":{number},\"message\":{text},\"http_status\":{name},\"code\":{code}{}}}}}\n",
         details(status)

@@ -19,7 +19,8 @@ pub struct Slow {
 
 impl Slow {
     pub fn new(bound: Duration) -> Slow {
-        let (silent_until_ms, passed_over) = (AtomicU64::new(0), AtomicU64::new(0));
+        let silent_until_ms = AtomicU64::new(0);
+        let passed_over = AtomicU64::new(0);
         Slow { bound, since: Stopwatch::start(), silent_until_ms, passed_over }
     }
 

@@ -102,7 +102,8 @@ impl Audit {
             (machine.compacted(), machine.level() >= INTERNAL_HISTORY, auth_revision(&machine), others)
         };
         agreed.retain(|member, _| others.contains(member));
-        let (mut compared, mut reached) = (0, Revision(0));
+        let mut compared = 0;
+        let mut reached = Revision(0);
         for member in others {
             // No member can have compacted the history at the newest revision yet. The pin keeps
             // this member's own until its checksum is complete.
@@ -142,7 +143,8 @@ impl Audit {
             let machine = self.view.machine();
             let others = machine.members().iter().map(|member| member.id).filter(|id| *id != own).collect();
             // Every member still has all relevant history at the newest revision.
-            let (upto, auth_revision) = (machine.revision(), auth_revision(&machine));
+            let upto = machine.revision();
+            let auth_revision = auth_revision(&machine);
             (others, Window { upto, auth_revision, ..window })
         };
         let _pin = self.view.pin(window.upto);

@@ -173,8 +173,8 @@ impl Members {
                 return None;
             }
             followers.retain(|id, _| others.contains(id));
-            let (last, waited) =
-                (consensus.progress().last, Duration::from_millis(clock.now_ms() - arrived_ms));
+            let last = consensus.progress().last;
+            let waited = Duration::from_millis(clock.now_ms() - arrived_ms);
             let close = |follower: &Follower| {
                 is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last
             };

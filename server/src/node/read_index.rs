@@ -63,7 +63,8 @@ impl ReadIndex {
     ) -> ReadIndex {
         let rounds =
             Rounds { readers: Vec::new(), members: Vec::new(), under_way: false, elsewhere: Some(elsewhere) };
-        let (leadership, applied) = (consensus.leadership(), consensus.applied());
+        let leadership = consensus.leadership();
+        let applied = consensus.applied();
         let rounds = Arc::new(Mutex::new(rounds));
         let proven_alone = Arc::default();
         ReadIndex { consensus, clock, leadership, applied, timeout, patience, rounds, proven_alone }

@@ -158,7 +158,8 @@ impl Reconciler {
     /// before.
     async fn begin(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
         let (mut key, end) = Root::server().below(&[]);
-        let (mut things, mut from) = (BTreeSet::new(), None);
+        let mut things = BTreeSet::new();
+        let mut from = None;
         loop {
             let range = RangeRequest {
                 key: key.into(),
@@ -232,7 +233,8 @@ impl Reconciler {
 /// recipe itself made that transition and left nothing due. Names without any remaining keys have
 /// no waiters.
 pub fn names_with_losses(here: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
-    let (mut lost, mut put) = (BTreeSet::new(), BTreeSet::new());
+    let mut lost = BTreeSet::new();
+    let mut put = BTreeSet::new();
     for event in events {
         let Some(place) = name_prefix(&event.key) else { continue };
         if event.place.tombstone {

@@ -22,7 +22,8 @@ const LOOKS: [(char, ServiceCheck); 3] =
     [('-', ServiceCheck::Emptied), ('+', ServiceCheck::Recovered), ('!', ServiceCheck::Ended)];
 
 pub fn at(here: LocalStore) -> Registry<LocalStore> {
-    let (leases, calendar) = (here.clone(), here.clone());
+    let leases = here.clone();
+    let calendar = here.clone();
     let supply = Dependencies {
         lease: Arc::new(move || leases.unused_lease()),
         unix_ms: Arc::new(move || calendar.unix_ms()),

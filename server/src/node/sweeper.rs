@@ -117,7 +117,8 @@ async fn run(
     done: watch::Sender<Revision>,
     hashes: Hashes,
 ) {
-    let (mut hashed, mut swept) = (Revision(0), None);
+    let mut hashed = Revision(0);
+    let mut swept = None;
     loop {
         let Wanted { floors, hash } = *operations.borrow_and_update();
         let hash = hash.filter(|hash| hash.at > hashed);

@@ -191,7 +191,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
                 self.durable.wait(last.log_id.index).await?;
             }
-            let (since, entries) = (Stopwatch::start(), chunk.len());
+            let since = Stopwatch::start();
+            let entries = chunk.len();
             self.apply_entries(chunk).await?;
             self.meters.apply.applied(entries, since.read());
         }
@@ -218,7 +219,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // after the snapshot was installed, the member could not start.
         self.durable.truncated().await?;
         let _changing = self.view.changes.clone().lock_owned().await;
-        let (view, record_bytes_max) = (self.view.clone(), self.record_bytes_max);
+        let view = self.view.clone();
+        let record_bytes_max = self.record_bytes_max;
         simulation::blocking(move || snapshot::install(&view, data, record_bytes_max))
             .await
             .map_err(io::Error::other)??;

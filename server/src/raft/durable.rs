@@ -52,7 +52,8 @@ impl DurabilityRecorder {
     }
 
     pub fn durable(&self) -> Durable {
-        let (truncating, reached) = (self.truncating.subscribe(), self.reached.subscribe());
+        let truncating = self.truncating.subscribe();
+        let reached = self.reached.subscribe();
         Durable { truncating, reached, vote: self.vote.clone() }
     }
 
@@ -160,7 +161,8 @@ mod tests {
     fn an_entry_is_durable_once_its_write_or_a_later_one_is() {
         let recorder = DurabilityRecorder::new(3, LeaderTerm::default());
         let durable = recorder.durable();
-        let (first, second) = (recorder.appended(5), recorder.appended(6));
+        let first = recorder.appended(5);
+        let second = recorder.appended(6);
         assert_eq!((is_durable(&durable, 3), is_durable(&durable, 4)), (Some(true), None));
         first(true);
         assert_eq!((is_durable(&durable, 5), is_durable(&durable, 6)), (Some(true), None));
@@ -188,7 +190,8 @@ mod tests {
         let recorder = DurabilityRecorder::new(9, LeaderTerm::default());
         let is_truncated = || recorder.durable().truncated().now_or_never().map(|waited| waited.is_ok());
         assert_eq!(is_truncated(), Some(true));
-        let (first, second) = (recorder.truncated(7), recorder.truncated(5));
+        let first = recorder.truncated(7);
+        let second = recorder.truncated(5);
         first(true);
         assert_eq!(is_truncated(), None);
         second(true);
@@ -201,7 +204,8 @@ mod tests {
     fn a_broken_log_ends_the_wait_for_good() {
         let recorder = DurabilityRecorder::new(3, LeaderTerm::default());
         let durable = recorder.durable();
-        let (failed, late) = (recorder.appended(4), recorder.appended(5));
+        let failed = recorder.appended(4);
+        let late = recorder.appended(5);
         failed(false);
         late(true);
         assert_eq!(is_durable(&durable, 4), Some(false));

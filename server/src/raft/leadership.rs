@@ -173,16 +173,21 @@ impl LeadershipEvent {
         let name = |leader| name(leader).unwrap_or_default();
         match self {
             LeadershipEvent::Elected(leader) => {
-                let (member, name, term) = (MemberId(leader.member), name(leader), leader.term);
+                let member = MemberId(leader.member);
+                let name = name(leader);
+                let term = leader.term;
                 tracing::info!(leader = %member, name, term, "a leader was elected");
             }
             LeadershipEvent::Back(leader) => {
-                let (member, name, term) = (MemberId(leader.member), name(leader), leader.term);
+                let member = MemberId(leader.member);
+                let name = name(leader);
+                let term = leader.term;
                 tracing::info!(leader = %member, name, term, "the leader and a majority can be reached again");
             }
             LeadershipEvent::Lost(last) => {
                 let member = last.map(|leader| MemberId(leader.member).to_string()).unwrap_or_default();
-                let (name, term) = (last.map(name).unwrap_or_default(), last.map_or(0, |leader| leader.term));
+                let name = last.map(name).unwrap_or_default();
+                let term = last.map_or(0, |leader| leader.term);
                 tracing::warn!(
                     last_leader = member,
                     name,
@@ -204,7 +209,8 @@ mod tests {
 
     #[test]
     fn each_leader_and_each_lack_of_one_is_reported_once() {
-        let (first, second) = (LeaderTerm { term: 1, member: 1 }, LeaderTerm { term: 3, member: 2 });
+        let first = LeaderTerm { term: 1, member: 1 };
+        let second = LeaderTerm { term: 3, member: 2 };
         let mut reporter = Reporter::default();
         let mut told = Vec::new();
         for (term, leader, lost, long) in [

@@ -102,7 +102,8 @@ impl Consensus {
     /// Returns all other members as the leader sees them, or `None` if this member does not lead.
     pub fn followers(&self) -> Option<BTreeMap<u64, Follower>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (matched, heard) = (metrics.replication?, metrics.heartbeat?);
+        let matched = metrics.replication?;
+        let heard = metrics.heartbeat?;
         let election_ms = self.peers.answer_timeout().as_millis() as u64;
         let follower = |(id, matched): (u64, Option<LogId>)| {
             let disks = self.contacts.lock().member(id).response.and_then(|it| it.disks).unwrap_or_default();

@@ -47,8 +47,9 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
         let view = Arc::new(View::new(Machine::new(1 << 20), store));
         // The suite applies entries that it never wrote to the log.
         let everything = DurabilityRecorder::new(u64::MAX, LeaderTerm::default()).durable();
-        let (listener, outgoing, meters) =
-            (Arc::new(NoListener), OutgoingSnapshots::default(), Meters::unread());
+        let listener = Arc::new(NoListener);
+        let outgoing = OutgoingSnapshots::default();
+        let meters = Meters::unread();
         let sole_voter = SoleVoter::new(1);
         let machine =
             StateMachine::new(sole_voter.clone(), view, listener, 1 << 20, outgoing, everything, meters)

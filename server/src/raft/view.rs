@@ -57,7 +57,8 @@ impl View {
         let pins = Pins { swept: machine.floors().internal, ..Pins::default() };
         let published = Published::default();
         published.update(&machine);
-        let (machine, store) = (Erased::new(RwLock::new(machine)), Erased::new(store));
+        let machine = Erased::new(RwLock::new(machine));
+        let store = Erased::new(store);
         View {
             machine,
             store,

@@ -74,8 +74,10 @@ impl Network {
     /// Reads one member's traffic. `known`: it still belongs to the cluster.
     fn read_peer(&self, member: u64, traffic: &Traffic, known: bool) {
         let name = MemberId(member).to_string();
-        let (to, from) = ([("To", name.as_str())], [("From", name.as_str())]);
-        let (local, remote) = (("Local", self.own.as_str()), ("Remote", name.as_str()));
+        let to = [("To", name.as_str())];
+        let from = [("From", name.as_str())];
+        let local = ("Local", self.own.as_str());
+        let remote = ("Remote", name.as_str());
         let counter = |name, help, labels| self.registry.counter((name, help), labels);
         let gauge = |name, help| self.registry.gauge((name, help), &[local, remote]);
         counter("etcd_network_peer_sent_bytes_total", "Bytes sent to this member.", &to)

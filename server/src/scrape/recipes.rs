@@ -83,7 +83,9 @@ fn census(view: &View) -> Census {
 /// Returns some existing keys, and the key to continue after if there may be more.
 fn step(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<Found>, Option<Key>) {
     let machine = view.machine();
-    let (mut found, mut last, mut looked) = (Vec::new(), None, 0);
+    let mut found = Vec::new();
+    let mut last = None;
+    let mut looked = 0;
     for (key, history) in machine.index().range_after(interval, after).take(KEYS_AT_ONCE) {
         looked += 1;
         last = Some(key);

@@ -60,7 +60,8 @@ pub fn serve_pages(
     for door in doors {
         let pages = PagesAloneLayer::new(pages.clone()).layer(());
         let callers = incoming(door, Arc::default());
-        let (limits, stopping) = (limits(config), stopped(stopping.clone()));
+        let limits = limits(config);
+        let stopping = stopped(stopping.clone());
         let threads = Arc::default();
         servers.spawn(transport::serve(callers, threads, pages, limits, stopping));
     }
@@ -97,7 +98,8 @@ pub fn serve_clients(
     let service = gateway.layer(measured.layer(service));
     for door in doors {
         let callers = incoming(door, front.clients.clone());
-        let (threads, stopping) = (front.threads.clone(), stopped(stopping.clone()));
+        let threads = front.threads.clone();
+        let stopping = stopped(stopping.clone());
         servers.spawn(transport::serve(callers, threads, service.clone(), limits(config), stopping));
     }
 }
@@ -164,7 +166,8 @@ fn incoming(door: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensC
                     Err(error) => failures.pause(&error).await,
                 }
             };
-            let (acceptor, schemes) = (door.acceptor.clone(), door.schemes);
+            let acceptor = door.acceptor.clone();
+            let schemes = door.schemes;
             let open = move || {
                 let socket = Counted::new(socket.adopt()?, Share::of(traffic));
                 let socket = match &acceptor {

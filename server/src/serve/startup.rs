@@ -33,7 +33,8 @@ pub async fn start(
     meters: Arc<Meters>,
 ) -> Result<Node, Error> {
     let caches = CacheSizes::with_values(config.value_cache_bytes);
-    let (log_meters, store_meters) = (meters.clone(), meters.clone());
+    let log_meters = meters.clone();
+    let store_meters = meters.clone();
     let log_dir = config.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
     let log_options = WalOptions {
         segment_bytes: config.raft.log_segment_bytes,

@@ -276,7 +276,9 @@ impl HeaderRewriter {
 
 /// Returns the header block fragment of a HEADERS or CONTINUATION frame.
 fn fragment(frame: &[u8]) -> Option<&[u8]> {
-    let (kind, flags, mut payload) = (frame[3], frame[4], &frame[FRAME_HEAD..]);
+    let kind = frame[3];
+    let flags = frame[4];
+    let mut payload = &frame[FRAME_HEAD..];
     if kind != HEADERS {
         return Some(payload);
     }
@@ -295,7 +297,8 @@ fn fragment(frame: &[u8]) -> Option<&[u8]> {
 /// Padding and priority are dropped.
 fn put_block(held: &[u8], block: &[u8], out: &mut Vec<u8>) {
     let stream = &held[5..FRAME_HEAD];
-    let (mut kind, mut flags) = (HEADERS, held[4] & END_STREAM);
+    let mut kind = HEADERS;
+    let mut flags = held[4] & END_STREAM;
     let mut pieces = block.chunks(FRAME_BYTES_MAX).peekable();
     while let Some(piece) = pieces.next() {
         if pieces.peek().is_none() {

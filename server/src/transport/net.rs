@@ -90,7 +90,8 @@ impl Net for Tcp {
         address: SocketAddr,
         schemes: Schemes,
     ) -> BoxFuture<'static, io::Result<Box<dyn PeerListener>>> {
-        let (ports_shared, tls) = (self.ports_shared, self.tls.clone());
+        let ports_shared = self.ports_shared;
+        let tls = self.tls.clone();
         Box::pin(async move {
             let listener = listener(address, ports_shared)?;
             let acceptor = tls.filter(|_| schemes.tls).map(|tls| tls.acceptor);

@@ -84,7 +84,8 @@ impl Alarms {
 
     pub(crate) fn clear(&mut self, member: u64, alarm: AlarmType) -> Outcome {
         let cleared = self.list(member, alarm);
-        let (mut effects, mut writes) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut writes = Vec::new();
         for alarm in &cleared {
             self.raised.remove(&(alarm.alarm, alarm.member_id));
             effects.push(Effect::AlarmCleared(*alarm));

@@ -40,7 +40,8 @@ mod tests {
     #[test]
     fn etcds_programs_do_not_see_the_user() {
         let kv = KeyValue { key: "a".into(), value: "b".into(), version: 1, ..KeyValue::default() };
-        let (plain, extended) = (record(&kv, ""), record(&kv, "app"));
+        let plain = record(&kv, "");
+        let extended = record(&kv, "app");
         assert_eq!(user(&plain), Ok(String::new()));
         assert_eq!(user(&extended), Ok("app".to_owned()));
         assert_eq!(KeyValue::decode(extended.clone()), Ok(kv));

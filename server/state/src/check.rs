@@ -95,7 +95,8 @@ impl<'a> Touched<'a> {
         }
         for op in branch {
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                let (then, otherwise) = (Touched::by(&nested.success)?, Touched::by(&nested.failure)?);
+                let then = Touched::by(&nested.success)?;
+                let otherwise = Touched::by(&nested.failure)?;
                 let either: BTreeSet<&[u8]> = then.puts.union(&otherwise.puts).copied().collect();
                 for key in either {
                     touched.put(key)?;

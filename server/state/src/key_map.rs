@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn it_holds_what_an_ordered_map_holds() {
-        let (mut map, mut model) = (KeyMap::default(), BTreeMap::new());
+        let mut map = KeyMap::default();
+        let mut model = BTreeMap::new();
         for step in 0..20_000_usize {
             let key = key(step * 7_919 % 5_003);
             if step % 3 == 2 {
@@ -151,7 +152,8 @@ mod tests {
 
     #[test]
     fn maps_are_equal_however_their_entries_came_to_be() {
-        let (mut map, mut other) = (KeyMap::default(), KeyMap::default());
+        let mut map = KeyMap::default();
+        let mut other = KeyMap::default();
         (0..3_000).for_each(|at| map.insert(key(at), at));
         (0..4_000).rev().for_each(|at| other.insert(key(at), at));
         assert_ne!(map, other);

@@ -305,7 +305,8 @@ impl Lessor {
 
     /// Applies the effects of commands, in order, also while another member leads.
     pub fn follow(&mut self, effect: &Effect, now: Millis) {
-        let (witness, count) = (&mut self.witness, self.count.as_mut());
+        let witness = &mut self.witness;
+        let count = self.count.as_mut();
         match *effect {
             Effect::LeaseGranted { id, ttl_s, epoch } => {
                 witness.granted(id, ttl_s, epoch, now);

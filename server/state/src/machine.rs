@@ -229,7 +229,8 @@ impl Machine {
     }
 
     fn grant(&mut self, grant: &LeaseGrant, epoch: u64, author: Option<&Author>) -> Applied {
-        let (id, ttl_s) = (LeaseId(grant.id), grant.ttl);
+        let id = LeaseId(grant.id);
+        let ttl_s = grant.ttl;
         let owner = match author {
             None if self.level >= level::AUTH => LeaseOwner::Internal,
             Some(author) if self.auth.is_enabled() => LeaseOwner::User(author.user.as_str().into()),
@@ -246,7 +247,8 @@ impl Machine {
     }
 
     fn checkpoint(&mut self, at: Position, checkpoint: &LeaseCheckpoint) -> Applied {
-        let (mut effects, mut writes) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut writes = Vec::new();
         if checkpoint.term == at.term {
             for lease in &checkpoint.leases {
                 let id = LeaseId(lease.id);

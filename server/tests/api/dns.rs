@@ -69,7 +69,8 @@ fn told(packet: &Packet<'_>) -> Vec<String> {
 
 /// A member that answers over DNS, and its port for that.
 fn start() -> (Server, u16) {
-    let (home, port) = (TempDir::new().unwrap(), free_port());
+    let home = TempDir::new().unwrap();
+    let port = free_port();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     launch.extra.push(format!("--listen-dns=127.0.0.1:{port}"));
     (Server::start_as(launch, home), port)

@@ -109,7 +109,8 @@ impl Members {
     /// member with the last epoch that started.
     fn observing(&self) -> (Arc<Mutex<Vec<Event>>>, JoinHandle<()>) {
         let told: Arc<Mutex<Vec<Event>>> = Arc::default();
-        let (members, seen) = (self.clone(), told.clone());
+        let members = self.clone();
+        let seen = told.clone();
         let task = tokio::spawn(async move {
             for number in 0.. {
                 let from_epoch = next_epoch(&seen.lock().unwrap());
@@ -234,7 +235,8 @@ async fn next(stream: &mut Streaming<CampaignEvent>) -> Option<Told> {
 async fn a_candidate_campaigns_leads_and_resigns_and_observers_are_told() {
     let server = Server::start();
     let members = Members::of(vec![server.endpoint()], 0);
-    let (a, b) = (members.open().await, members.open().await);
+    let a = members.open().await;
+    let b = members.open().await;
     let renewing = [members.renewing(a), members.renewing(b)];
     let (told, observing) = members.observing();
     let mut first = members.elections(0).campaign(campaign("a", a)).await.unwrap().into_inner();
@@ -283,7 +285,8 @@ async fn a_candidate_campaigns_leads_and_resigns_and_observers_are_told() {
 async fn a_dead_leader_is_followed_though_nobody_calls() {
     let server = Server::start();
     let members = Members::of(vec![server.endpoint()], 0);
-    let (a, b) = (members.open().await, members.open().await);
+    let a = members.open().await;
+    let b = members.open().await;
     let renewing = members.renewing(b);
     members.stand("a", a).await;
     members.stand("b", b).await;
@@ -297,7 +300,8 @@ async fn a_dead_leader_is_followed_though_nobody_calls() {
 async fn a_candidate_that_wants_it_is_withdrawn_with_its_stream() {
     let server = Server::start();
     let members = Members::of(vec![server.endpoint()], 0);
-    let (a, b) = (members.open().await, members.open().await);
+    let a = members.open().await;
+    let b = members.open().await;
     let renewing = [members.renewing(a), members.renewing(b)];
     let request = CampaignRequest { withdraw_on_disconnect: true, ..campaign("a", a) };
     let mut stream = members.elections(0).campaign(request).await.unwrap().into_inner();
@@ -392,7 +396,8 @@ async fn a_crowd_of_observers_is_told_each_step_once() {
     let (connections, each) = if tenure_harness::long() { (100, 100) } else { (10, 50) };
     let server = Server::start();
     let members = Members::of(vec![server.endpoint()], 0);
-    let (a, b) = (members.open().await, members.open().await);
+    let a = members.open().await;
+    let b = members.open().await;
     let renewing = [members.renewing(a), members.renewing(b)];
     members.stand("a", a).await;
     members.stand("b", b).await;

@@ -48,8 +48,10 @@ impl Target {
     fn start(manner: Manner) -> Target {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let (manner, requests) = (Arc::new(Mutex::new(manner)), Arc::new(AtomicUsize::new(0)));
-        let (given, counted) = (manner.clone(), requests.clone());
+        let manner = Arc::new(Mutex::new(manner));
+        let requests = Arc::new(AtomicUsize::new(0));
+        let given = manner.clone();
+        let counted = requests.clone();
         std::thread::spawn(move || {
             for connection in listener.incoming() {
                 let (manner, number) = (*given.lock(), counted.fetch_add(1, Ordering::Relaxed));
@@ -181,7 +183,9 @@ async fn the_members_find_out_how_remote_instances_are() {
         let reply = client.register(remote(id, target.address)).await.unwrap().into_inner();
         assert_eq!(reply.instance.unwrap().health(), Health::Starting);
     }
-    let (passing, warning, critical) = (Health::Passing, Health::Warning, Health::Critical);
+    let passing = Health::Passing;
+    let warning = Health::Warning;
+    let critical = Health::Critical;
     let expected = [
         ("fine", passing),
         ("broken", critical),

@@ -139,7 +139,8 @@ async fn a_full_store_keeps_nobody_from_ending_what_they_have() {
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     launch.extra = FLAGS.map(str::to_owned).to_vec();
     let server = Server::start_as(launch, home);
-    let (holder, next) = (Client::connect(server.endpoint()).await, Client::connect(server.endpoint()).await);
+    let holder = Client::connect(server.endpoint()).await;
+    let next = Client::connect(server.endpoint()).await;
     let token = holder.acquire("job", None).await.unwrap().grants[0].token;
     let waiting = tokio::spawn({
         let next = next.clone();

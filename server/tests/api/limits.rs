@@ -160,7 +160,12 @@ async fn headers_may_be_as_large_as_tokens_and_baggage_are() {
 #[test]
 fn late_data_of_answered_requests_does_not_end_the_connection() {
     const STREAMS: u32 = 1_500;
-    let (data, headers, reset, settings, ping, goaway) = (0, 1, 3, 4, 6, 7);
+    let data = 0;
+    let headers = 1;
+    let reset = 3;
+    let settings = 4;
+    let ping = 6;
+    let goaway = 7;
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
         frame.extend([kind, flags]);

@@ -33,7 +33,8 @@ fn exclusive(name: &str, session_id: i64, owner_id: &str) -> AcquireLockRequest 
 impl Client {
     async fn connect(server: &Server) -> Client {
         let channel = Channel::from_shared(server.endpoint()).unwrap().connect().await.unwrap();
-        let (locks, kv) = (LocksClient::new(channel.clone()), KvClient::new(channel.clone()));
+        let locks = LocksClient::new(channel.clone());
+        let kv = KvClient::new(channel.clone());
         Client { locks, kv, lease: LeaseClient::new(channel) }
     }
 

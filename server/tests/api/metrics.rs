@@ -124,7 +124,9 @@ impl Page {
 
     /// Parses the page. Panics if a line does not have Prometheus' text format.
     fn read(body: &str) -> Page {
-        let (mut series, mut kinds, mut explained) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let mut series = BTreeMap::new();
+        let mut kinds = BTreeMap::new();
+        let mut explained = BTreeSet::new();
         for line in body.lines().filter(|line| !line.is_empty()) {
             if let Some(comment) = line.strip_prefix("# HELP ") {
                 let (name, help) = comment.split_once(' ').unwrap();
@@ -185,7 +187,8 @@ fn every_name_is_there_from_the_start() {
 #[tokio::test]
 async fn what_is_asked_of_the_store_is_counted() {
     let server = Server::start();
-    let (port, endpoint) = (server.launch.client_port, server.endpoint());
+    let port = server.launch.client_port;
+    let endpoint = server.endpoint();
     let before = Page::of(port);
     let mut kv = KvClient::connect(endpoint.clone()).await.unwrap();
     for number in 0..10 {
@@ -252,13 +255,15 @@ async fn what_takes_too_long_is_logged() {
 #[tokio::test]
 async fn what_recipes_do_is_counted() {
     let server = Server::start();
-    let (port, endpoint) = (server.launch.client_port, server.endpoint());
+    let port = server.launch.client_port;
+    let endpoint = server.endpoint();
     let mut sessions = SessionsClient::connect(endpoint.clone()).await.unwrap();
     let mut open = async || {
         let request = OpenSessionRequest { ttl: 60, ..Default::default() };
         sessions.open(request).await.unwrap().into_inner().session.unwrap().id
     };
-    let (holder, waiter) = (open().await, open().await);
+    let holder = open().await;
+    let waiter = open().await;
     let mut locks = LocksClient::connect(endpoint.clone()).await.unwrap();
     let mut acquire = async |session_id, keep_place| {
         let locks_wanted = vec![LockSpec { name: "jobs/nightly".into(), ..Default::default() }];

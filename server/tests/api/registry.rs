@@ -208,7 +208,8 @@ async fn a_follower_resumes_or_is_told_all_anew() {
     register(&mut client, registration("1", 600)).await;
     let mut mirror = Mirror::open(client.clone(), 0).await;
     mirror.until("the snapshot", |mirror| mirror.revision > 0 && mirror.instances.len() == 1).await;
-    let (revision, known) = (mirror.revision, mirror.instances.clone());
+    let revision = mirror.revision;
+    let known = mirror.instances.clone();
     drop(mirror);
     let last = register(&mut client, registration("2", 600)).await;
     let mut resumed = Mirror::open(client.clone(), revision).await;
@@ -298,7 +299,8 @@ async fn a_member_alone_still_answers_lookups() {
 
 /// Returns the keys with a prefix and their values, read from one member.
 async fn below(endpoint: String, prefix: &str) -> Vec<(String, String)> {
-    let (key, mut range_end) = (prefix.as_bytes().to_vec(), prefix.as_bytes().to_vec());
+    let key = prefix.as_bytes().to_vec();
+    let mut range_end = prefix.as_bytes().to_vec();
     *range_end.last_mut().unwrap() += 1;
     let request = RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
     let mut kv = KvClient::new(Endpoint::from_shared(endpoint).unwrap().connect_lazy());
@@ -311,10 +313,13 @@ async fn below(endpoint: String, prefix: &str) -> Vec<(String, String)> {
 async fn other_readers_keys_follow_the_instances_at_every_member_and_through_a_leaders_death() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
-    let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let two = (leader + 2) % 3;
     let endpoint = |member: usize| cluster.members[member].endpoint();
-    let (mut at_one, mut at_two) = (client(endpoint(one)), client(endpoint(two)));
-    let (read_at_one, read_at_two) = (endpoint(one), endpoint(two));
+    let mut at_one = client(endpoint(one));
+    let mut at_two = client(endpoint(two));
+    let read_at_one = endpoint(one);
+    let read_at_two = endpoint(two);
     let with_endpoint = |id: &str, ttl_s| Registration {
         endpoints: vec![tenure_proto::tenure::v1::Endpoint {
             host: format!("10.0.0.{id}"),

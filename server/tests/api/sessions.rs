@@ -132,7 +132,8 @@ async fn a_session_is_opened_kept_looked_at_and_closed() {
 async fn whoever_beats_for_a_session_that_was_killed_is_told_the_reason() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    let (killed, revoked) = (client.open("").await.id, client.open("").await.id);
+    let killed = client.open("").await.id;
+    let revoked = client.open("").await.id;
     let kill = KillSessionRequest {
         session: killed,
         reason: "host is dead".into(),
@@ -142,7 +143,8 @@ async fn whoever_beats_for_a_session_that_was_killed_is_told_the_reason() {
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
     client.lease.lease_revoke(LeaseRevokeRequest { id: revoked }).await.unwrap();
     let beats = client.beat(vec![killed, revoked]).await;
-    let (first, second) = (beats[0].ended.clone().unwrap(), beats[1].ended.clone().unwrap());
+    let first = beats[0].ended.clone().unwrap();
+    let second = beats[1].ended.clone().unwrap();
     assert_eq!(
         (beats[0].ttl, first.how(), &*first.reason, &*first.by),
         (0, How::Killed, "host is dead", "ops")
@@ -158,7 +160,8 @@ async fn a_killed_holder_is_told_why_and_the_next_in_line_needs_no_call() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let mut locks = LocksClient::connect(server.endpoint()).await.unwrap();
-    let (holder, waiter) = (client.open("").await.id, client.open("").await.id);
+    let holder = client.open("").await.id;
+    let waiter = client.open("").await.id;
     let acquire = |session_id| AcquireLockRequest {
         locks: vec![LockSpec { name: "jobs".into(), ..LockSpec::default() }],
         session_id,
@@ -233,7 +236,8 @@ async fn a_leader_who_closes_his_session_hands_over_in_that_very_revision() {
     assert!(client.sessions.close(close).await.unwrap().into_inner().closed);
     let history = ElectionHistoryRequest { name: "db/main".into(), before_epoch: 0, limit: 10 };
     let terms = elections.history(history).await.unwrap().into_inner().terms;
-    let (second, first) = (&terms[0], &terms[1]);
+    let second = &terms[0];
+    let first = &terms[1];
     assert_eq!((first.epoch, first.end()), (1, End::Closed));
     assert_eq!((second.epoch, second.token), (2, first.end_revision));
     assert_eq!(second.leader.as_ref().unwrap().id, "n2");
@@ -286,7 +290,8 @@ async fn a_guard_that_does_not_hold_stops_the_whole_request() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let token = client.put("holder", 0).await;
-    let (good, stale) = (guard::text(b"holder", token), guard::text(b"holder", token - 1));
+    let good = guard::text(b"holder", token);
+    let stale = guard::text(b"holder", token - 1);
     let stale_token = (Code::FailedPrecondition, "STALE_TOKEN".to_owned());
 
     client.kv.put(guarded(put("a"), &good)).await.unwrap();

@@ -48,7 +48,8 @@ fn succeeds(program: &Path, arguments: &[&str]) -> bool {
 fn etcdctl_needs_a_certificate_and_notices_new_authorities() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let (first, second) = (Authority::new(files.path(), "first"), Authority::new(files.path(), "second"));
+    let first = Authority::new(files.path(), "first");
+    let second = Authority::new(files.path(), "second");
     // The files that the server reads, which are replaced later.
     let [cert, key, authorities] = ["server.crt", "server.key", "ca.pem"].map(|name| files.path().join(name));
     let install = |authority: &Authority| {
@@ -64,7 +65,9 @@ fn etcdctl_needs_a_certificate_and_notices_new_authorities() {
 
     let put = |program: &Path, authority: &Authority, with_certificate| {
         let (cert, key) = authority.pair("client", 2);
-        let (cacert, cert, key) = (text(&authority.file), text(&cert), text(&key));
+        let cacert = text(&authority.file);
+        let cert = text(&cert);
+        let key = text(&key);
         let mut arguments = vec!["--endpoints", url.as_str(), "--dial-timeout=2s", "--cacert", &cacert];
         if with_certificate {
             arguments.extend(["--cert", &cert, "--key", &key]);
@@ -104,7 +107,9 @@ fn grants_by_common_name(program: &Path) {
     let server = Server::start_as(launch, home);
     let etcdctl = |user: &str, arguments: &[&str]| {
         let (cert, key) = authority.pair(user, 2);
-        let (cacert, cert, key) = (text(&authority.file), text(&cert), text(&key));
+        let cacert = text(&authority.file);
+        let cert = text(&cert);
+        let key = text(&key);
         let all = ["--endpoints", &url, "--cacert", &cacert, "--cert", &cert, "--key", &key];
         succeeds(program, &[&all[..], arguments].concat())
     };
@@ -125,7 +130,8 @@ fn grants_by_common_name(program: &Path) {
     assert!(!etcdctl("stranger", &["put", "/app/a", "1"]));
     let range =
         |key: &str| post(server.launch.client_port, &authority, "app", &format!(r#"{{"key":"{key}"}}"#));
-    let (granted, refused) = (range("L2FwcC9h"), range("b3RoZXI="));
+    let granted = range("L2FwcC9h");
+    let refused = range("b3RoZXI=");
     assert!(granted.starts_with("HTTP/1.1 200 "), "{granted}");
     assert!(refused.starts_with("HTTP/1.1 403 "), "{refused}");
 }
@@ -159,7 +165,8 @@ fn connect(
         .with_root_certificates(roots);
     let config = match pair {
         Some((cert, key)) => {
-            let (cert, key) = (CertificateDer::from_pem_file(cert), PrivateKeyDer::from_pem_file(key));
+            let cert = CertificateDer::from_pem_file(cert);
+            let key = PrivateKeyDer::from_pem_file(key);
             config.with_client_auth_cert(vec![cert.unwrap()], key.unwrap()).unwrap()
         }
         None => config.with_no_client_auth(),
@@ -172,13 +179,16 @@ fn connect(
 /// In etcd, a revoked certificate was accepted wherever HTTP had an address of its own.
 #[test]
 fn a_revoked_certificate_is_refused_at_every_address() {
-    let (home, files) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let files = tempfile::tempdir().unwrap();
     let authority = Authority::new(files.path(), "ca");
     let (cert, key) = authority.pair("127.0.0.1", 1);
-    let (good, revoked) = (authority.pair("127.0.0.1", 2), authority.pair("127.0.0.1", 3));
+    let good = authority.pair("127.0.0.1", 2);
+    let revoked = authority.pair("127.0.0.1", 3);
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     use_tls(&mut launch, [&cert, &key, &authority.file]);
-    let (http, metrics) = (free_port(), free_port());
+    let http = free_port();
+    let metrics = free_port();
     let url = |port: u16| format!("https://127.0.0.1:{port}");
     let peers = url(launch.peer_port);
     let list = text(&authority.revoke(&[3]));
@@ -214,11 +224,13 @@ fn greets(port: u16, authority: &Authority, pair: (PathBuf, PathBuf)) -> bool {
 /// In etcd, calls through the gateway once had the name in the server's own certificate.
 #[test]
 fn the_servers_certificate_names_no_caller() {
-    let (home, files) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let files = tempfile::tempdir().unwrap();
     let authority = Authority::new(files.path(), "ca");
     let (cert, key) = authority.pair("127.0.0.1", 1);
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let (http, https) = (launch.endpoint(), free_port());
+    let http = launch.endpoint();
+    let https = free_port();
     for (flag, value) in [
         ("--listen-client-urls", format!("{http},https://127.0.0.1:{https}")),
         ("--cert-file", text(&cert)),

@@ -149,7 +149,8 @@ async fn a_watch_ends_before_the_first_event_that_its_user_may_not_see() {
     let reason = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty";
     assert_eq!((ended.canceled, &*ended.cancel_reason), (true, reason), "it has no user");
 
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     let (requests, mut stream) = watching(&app).await;
     requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut stream).await.created);
@@ -174,7 +175,8 @@ async fn a_watch_ends_before_the_first_event_that_its_user_may_not_see() {
 async fn a_lease_is_renewed_as_long_as_its_keys_may_be_written() {
     let server = started(&[]);
     set_up(&server).await;
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     let mut leases = LeaseClient::new(app.channel.clone());
     leases.lease_grant(app.says(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
     let put = PutRequest { key: "/app/a".into(), lease: 7, ..PutRequest::default() };
@@ -196,8 +198,8 @@ async fn a_lease_is_renewed_as_long_as_its_keys_may_be_written() {
 async fn a_token_is_good_on_every_member_and_through_restarts() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4"]);
     set_up(&cluster.members[0]).await;
-    let (root, app) =
-        (User::login(&cluster.members[0], "root").await, User::login(&cluster.members[0], "app").await);
+    let root = User::login(&cluster.members[0], "root").await;
+    let app = User::login(&cluster.members[0], "app").await;
     for member in 0..3 {
         app.at(&cluster.members[member]).await.put("/app/a").await.unwrap();
     }
@@ -270,13 +272,15 @@ async fn passwords_and_tokens_are_written_nowhere() {
 async fn locks_and_sessions_have_users_too() {
     let server = started(&[]);
     set_up(&server).await;
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     let open = |user: &User| {
         let request = user.says(OpenSessionRequest { ttl: 600, ..OpenSessionRequest::default() });
         let mut sessions = SessionsClient::new(user.channel.clone());
         async move { sessions.open(request).await.unwrap().into_inner().session.unwrap().id }
     };
-    let (of_root, of_app) = (open(&root).await, open(&app).await);
+    let of_root = open(&root).await;
+    let of_app = open(&app).await;
     let acquire = |user: &User, session_id: i64| {
         let lock = LockSpec { name: "jobs/nightly".into(), ..LockSpec::default() };
         let request = AcquireLockRequest {
@@ -286,7 +290,8 @@ async fn locks_and_sessions_have_users_too() {
             wait_ms: Some(0),
             ..AcquireLockRequest::default()
         };
-        let (request, mut locks) = (user.says(request), LocksClient::new(user.channel.clone()));
+        let request = user.says(request);
+        let mut locks = LocksClient::new(user.channel.clone());
         async move { locks.acquire(request).await.map(tonic::Response::into_inner) }
     };
     assert_eq!(acquire(&app, of_app).await.unwrap_err().code(), Code::PermissionDenied);
@@ -349,10 +354,12 @@ async fn a_cluster_with_data_does_not_begin_to_ask_for_logins() {
 async fn nobody_notices_changes_of_other_users() {
     let server = started(&[]);
     set_up(&server).await;
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let worker = |number: usize| {
-        let (app, stopped) = (app.clone(), stopped.clone());
+        let app = app.clone();
+        let stopped = stopped.clone();
         tokio::spawn(async move {
             let mut puts = 0;
             while !*stopped.borrow() || puts == 0 {

@@ -102,7 +102,8 @@ async fn each_member_answers_like_the_leader() {
     }
     let mut revision = 1;
     for round in 0..30 {
-        let (writer, reader) = (round % 3, (round / 3) % 3);
+        let writer = round % 3;
+        let reader = (round / 3) % 3;
         let key = format!("key{round:02}");
         let written = clients[writer].put(&key, 0).await.unwrap();
         assert_eq!(written, revision + 1);
@@ -220,8 +221,10 @@ async fn a_leaders_death_under_load_costs_no_acknowledged_write_and_no_lease() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let survivors: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
-    let (enough, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let (mut writers, mut renewals) = (Vec::new(), Vec::new());
+    let enough = Arc::new(AtomicBool::new(false));
+    let count = Arc::new(AtomicU64::new(0));
+    let mut writers = Vec::new();
+    let mut renewals = Vec::new();
     for &member in &survivors {
         let mut client = Client::connect(&cluster, member).await;
         let id = client.grant().await;
@@ -314,7 +317,8 @@ async fn without_a_quorum_nothing_is_made_up_and_with_one_all_goes_on() {
 async fn a_member_that_returns_serves_only_what_is_not_older_than_what_it_said() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
-    let (returning, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let returning = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let mut client = Client::connect(&cluster, other).await;
     for round in 0..3 {
         cluster.members[returning].kill();

@@ -73,7 +73,8 @@ impl Callers {
         };
         for endpoint in cluster.endpoints() {
             for service in ["Lease", "Sessions"] {
-                let (stop, answers) = (callers.stop.clone(), callers.answers.clone());
+                let stop = callers.stop.clone();
+                let answers = callers.answers.clone();
                 let refusals = callers.refusals.clone();
                 let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect_lazy();
                 callers.tasks.spawn(async move {
@@ -175,7 +176,8 @@ async fn a_keepalive_is_answered_with_a_ttl_or_unavailable_whatever_happens_to_l
 
     // With two members down there is no leader. Continues once callers of the third member have
     // been told so.
-    let (first, second) = ((frozen + 1) % 3, (frozen + 2) % 3);
+    let first = (frozen + 1) % 3;
+    let second = (frozen + 2) % 3;
     cluster.members[first].kill();
     cluster.members[second].kill();
     callers.refused().await;

@@ -120,7 +120,8 @@ struct Load {
 
 impl Load {
     fn start(endpoints: Vec<String>, writers: usize) -> Load {
-        let (endpoints, stop) = (Arc::new(Mutex::new(endpoints)), Arc::new(AtomicBool::new(false)));
+        let endpoints = Arc::new(Mutex::new(endpoints));
+        let stop = Arc::new(AtomicBool::new(false));
         let mut load = Load { endpoints, stop, writers: JoinSet::new() };
         for writer in 0..writers {
             load.writers.spawn(write(writer, load.endpoints.clone(), load.stop.clone()));
@@ -141,7 +142,8 @@ impl Load {
 
 /// Writes one key after the other, each until it is acknowledged, through any member that answers.
 async fn write(writer: usize, endpoints: Arc<Mutex<Vec<String>>>, stop: Arc<AtomicBool>) -> (usize, u32) {
-    let (mut acknowledged, mut turn) = (0, writer);
+    let mut acknowledged = 0;
+    let mut turn = writer;
     let mut client = None;
     while !stop.load(Ordering::Relaxed) {
         if client.is_none() {
@@ -314,7 +316,8 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
 async fn a_dead_member_is_replaced() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
-    let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dead = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let dead_id = id(&cluster, leader, dead).await;
     let load = Load::start(vec![cluster.members[leader].endpoint(), cluster.members[other].endpoint()], 2);
     cluster.members[dead].kill();

@@ -105,7 +105,8 @@ async fn a_member_behind_the_log_is_sent_a_snapshot_while_writes_go_on() {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         let going_on = tokio::spawn({
-            let (client, next) = (client.clone(), Arc::clone(&next));
+            let client = client.clone();
+            let next = Arc::clone(&next);
             async move {
                 let upto = next.load(Ordering::Relaxed) + BEYOND_THE_LOG;
                 put_up_to(&client, &next, upto).await

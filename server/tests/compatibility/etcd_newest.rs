@@ -17,7 +17,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 async fn put(kv: &mut KvClient<Channel>, key: &str, value: &str) -> i64 {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     let request = PutRequest { key, value, ..Default::default() };
     kv.put(request).await.unwrap().into_inner().header.unwrap().revision
 }
@@ -67,7 +68,8 @@ async fn a_range_is_streamed_in_each_order_that_etcd_streams() {
                 let streams =
                     order == SortOrder::None || (order, target) == (SortOrder::Ascend, SortTarget::Key);
                 if streams {
-                    let (told, whole) = (told.unwrap(), kv.range(request).await.unwrap().into_inner());
+                    let told = told.unwrap();
+                    let whole = kv.range(request).await.unwrap().into_inner();
                     assert_eq!(
                         (&told.kvs, told.more),
                         (&whole.kvs, whole.more),

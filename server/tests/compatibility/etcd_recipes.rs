@@ -75,7 +75,8 @@ impl Client {
 
     /// Returns the keys of a queue in order.
     async fn line(&self, name: &str) -> Vec<KeyValue> {
-        let (key, range_end) = (format!("{name}/").into(), format!("{name}0").into());
+        let key = format!("{name}/").into();
+        let range_end = format!("{name}0").into();
         let request = RangeRequest { key, range_end, ..RangeRequest::default() };
         let mut kvs = self.kv.clone().range(request).await.unwrap().into_inner().kvs;
         kvs.sort_by_key(|kv| kv.create_revision);
@@ -180,7 +181,9 @@ async fn an_election_is_one_for_etcdctl_and_the_service() {
 async fn who_loses_his_lease_while_waiting_is_told_so_at_once() {
     let server = Server::start();
     let client = Client::connect(&server).await;
-    let (first, second, third) = (client.grant(0).await, client.grant(0).await, client.grant(0).await);
+    let first = client.grant(0).await;
+    let second = client.grant(0).await;
+    let third = client.grant(0).await;
     let held = client.lock("l", first).await.unwrap();
     let waiting = client.locking("l", second);
     client.line_of("l", 2).await;
@@ -198,7 +201,8 @@ async fn who_loses_his_lease_while_waiting_is_told_so_at_once() {
 async fn a_caller_who_goes_away_leaves_no_entry() {
     let server = Server::start();
     let client = Client::connect(&server).await;
-    let (first, second) = (client.grant(0).await, client.grant(0).await);
+    let first = client.grant(0).await;
+    let second = client.grant(0).await;
     client.lock("l", first).await.unwrap();
     for lease in [second, 0] {
         let waiting = client.locking("l", lease);
@@ -258,7 +262,8 @@ async fn refusals(client: &Client) -> Vec<(&'static str, Code, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_are_etcds_word_by_word() {
-    let (etcd, tenure) = (Server::start_program(NEW.server()), Server::start());
+    let etcd = Server::start_program(NEW.server());
+    let tenure = Server::start();
     let theirs = refusals(&Client::connect(&etcd).await).await;
     let ours = refusals(&Client::connect(&tenure).await).await;
     assert_eq!(ours, theirs);

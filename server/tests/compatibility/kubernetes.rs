@@ -50,7 +50,8 @@ impl ApiServer {
     /// Writes the object if its revision is `expected`, where 0 means that it must not exist.
     /// Otherwise returns the current object.
     async fn put(&self, key: &str, value: &str, expected: i64, lease: i64) -> Result<TxnResponse, Status> {
-        let (bytes, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+        let bytes = Bytes::from(key.to_owned());
+        let value = Bytes::from(value.to_owned());
         let put = PutRequest { key: bytes, value, lease, ..Default::default() };
         self.txn(mod_revision(key, expected), Op::RequestPut(put), key).await
     }
@@ -76,7 +77,8 @@ impl ApiServer {
     }
 
     async fn count(&self) -> i64 {
-        let (key, range_end) = (PODS.into(), end(PODS));
+        let key = PODS.into();
+        let range_end = end(PODS);
         let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
         self.kv().range(request).await.unwrap().into_inner().count
     }
@@ -293,7 +295,8 @@ async fn the_watch_cache_is_told_of_changes_and_of_progress() {
 #[tokio::test]
 async fn api_servers_agree_on_compaction_by_the_version_of_a_key() {
     let cluster = Cluster::start(3);
-    let (one, other) = (ApiServer::connect(&cluster), ApiServer::connect(&cluster));
+    let one = ApiServer::connect(&cluster);
+    let other = ApiServer::connect(&cluster);
     let (time, revision) = one.compact(0, 0).await;
     assert_eq!(time, 1, "the first round compacts nothing");
     let (others_time, _) = other.compact(0, 0).await;

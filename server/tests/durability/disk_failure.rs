@@ -92,7 +92,8 @@ async fn write_until_failure(node: &Node) -> (Vec<i64>, Error) {
 }
 
 async fn fails_and_recovers(break_disk: impl Fn(&FakeDisk), loss: Loss) {
-    let (disk, dir) = (FakeDisk::default(), tempfile::tempdir().unwrap());
+    let disk = FakeDisk::default();
+    let dir = tempfile::tempdir().unwrap();
     let node = start(&disk, dir.path()).await;
     put(&node, 0).await.unwrap();
 
@@ -131,7 +132,8 @@ async fn a_dying_disk_stops_the_member_and_loses_nothing() {
 
 #[tokio::test]
 async fn short_writes_are_completed() {
-    let (disk, dir) = (FakeDisk::default(), tempfile::tempdir().unwrap());
+    let disk = FakeDisk::default();
+    let dir = tempfile::tempdir().unwrap();
     let node = start(&disk, dir.path()).await;
     disk.limit_writes(Some(100));
     for number in 0..50 {

@@ -48,7 +48,8 @@ impl Member {
     /// constantly.
     fn new() -> Member {
         let home = tempfile::tempdir().unwrap();
-        let (library, record) = (home.path().join("recorder.so"), home.path().join("record"));
+        let library = home.path().join("recorder.so");
+        let record = home.path().join("record");
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/durability/power_cut/recorder.c");
         let built =
             Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
@@ -120,7 +121,8 @@ fn new_workers(chance: &mut StdRng) -> Vec<Worker> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn power_cuts_lose_nothing_that_was_acknowledged() {
-    let (seed, rounds) = (tenure_harness::seed(), rounds());
+    let seed = tenure_harness::seed();
+    let rounds = rounds();
     eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
     let mut chance = StdRng::seed_from_u64(seed);
     let mut repaired = 0;
@@ -137,7 +139,8 @@ async fn power_cuts_lose_nothing_that_was_acknowledged() {
         }
         block_in_place(|| member.server.wait_until_ready());
         for round in first + 1..=rounds.min(first + ROUNDS_OF_A_MEMBER) {
-            let (endpoint, journal) = (member.server.endpoint(), Arc::new(Journal::default()));
+            let endpoint = member.server.endpoint();
+            let journal = Arc::new(Journal::default());
             for watcher in &mut watchers {
                 watcher.follow(&endpoint).await;
             }
@@ -178,8 +181,10 @@ fn rounds() -> usize {
 async fn a_failed_sync_is_not_believed_after_the_next_start() {
     let mut chance = StdRng::seed_from_u64(tenure_harness::seed());
     let mut member = block_in_place(Member::new);
-    let (mut workers, mut audit) = (new_workers(&mut chance), Audit::new());
-    let (endpoint, journal) = (member.server.endpoint(), Arc::new(Journal::default()));
+    let mut workers = new_workers(&mut chance);
+    let mut audit = Audit::new();
+    let endpoint = member.server.endpoint();
+    let journal = Arc::new(Journal::default());
     block_in_place(|| member.server.restart());
 
     let load = begin_load(&mut workers, &endpoint, &journal);
@@ -213,7 +218,8 @@ async fn a_failed_sync_is_not_believed_after_the_next_start() {
 async fn the_recorder_misses_nothing() {
     let mut chance = StdRng::seed_from_u64(tenure_harness::seed());
     let mut member = block_in_place(Member::new);
-    let (mut workers, journal) = (new_workers(&mut chance), Arc::new(Journal::default()));
+    let mut workers = new_workers(&mut chance);
+    let journal = Arc::new(Journal::default());
     for _ in 0..2 {
         block_in_place(|| member.server.restart());
         let load = begin_load(&mut workers, &member.server.endpoint(), &journal);

@@ -61,7 +61,8 @@ pub async fn run(plan: &Plan) -> Report {
     for fault in &plan.faults {
         assert!(fault.applies_to(size), "{fault:?} needs more than one member");
         tokio::time::sleep(CALM).await;
-        let (began, before) = (Instant::now(), recorder.operations());
+        let began = Instant::now();
+        let before = recorder.operations();
         let leader = leader(&endpoints).await.unwrap_or(0);
         let what = fault.inflict(&mut cluster, leader, plan.lasting, &mut chance).await;
         let lasted = began.elapsed();

@@ -251,7 +251,8 @@ fn arguments(
     peer: &str,
     list: &str,
 ) -> Vec<String> {
-    let (name, data) = (format!("m{number}"), data.to_str().expect("temporary directories have plain names"));
+    let name = format!("m{number}");
+    let data = data.to_str().expect("temporary directories have plain names");
     let usual = [
         ("--name", &*name),
         ("--data-dir", data),

@@ -279,7 +279,8 @@ impl Follower {
             if response.canceled {
                 break;
             }
-            let (header, events) = (response.header.into(), response.events);
+            let header = response.header.into();
+            let events = response.events;
             self.told.fetch_max(events.last().map_or(0, revision), Ordering::Relaxed);
             piece.deliveries.push(Delivery { at: self.recorder.now(), header, events });
         }

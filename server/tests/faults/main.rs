@@ -49,7 +49,8 @@ async fn a_cluster_keeps_its_promises_through_faults() {
 async fn run_campaigns(selected: fn(Fault) -> bool) {
     let _alone = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
-    let (sizes, time) = (sizes(), time());
+    let sizes = sizes();
+    let time = time();
     eprintln!("TENURE_SEED={seed} TENURE_MEMBERS={sizes:?}");
     let began = Instant::now();
     let mut broken = 0;

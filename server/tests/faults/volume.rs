@@ -18,8 +18,10 @@ impl Volume {
     /// # Errors
     /// Returns the reason if this machine does not support it.
     pub fn new(home: &Path) -> Result<Volume, String> {
-        let (image, at) = (home.join("disk.image"), home.join("disk"));
-        let (image, mount) = (plain(&image), plain(&at));
+        let image = home.join("disk.image");
+        let at = home.join("disk");
+        let image = plain(&image);
+        let mount = plain(&at);
         std::fs::create_dir(&at).map_err(|error| format!("{mount}: {error}"))?;
         run("truncate", &["-s", SIZE, &image])?;
         run("mkfs.ext4", &["-q", "-F", "-E", "lazy_itable_init=1", "-m", "0", &image])?;
@@ -41,7 +43,8 @@ impl Volume {
         let mut piece = bytes;
         let mut length = 0;
         while piece >= 4096 {
-            let (from, more) = (length.to_string(), piece.to_string());
+            let from = length.to_string();
+            let more = piece.to_string();
             match run("fallocate", &["-o", &from, "-l", &more, &plain(&self.filler)]) {
                 Ok(_) => length += piece,
                 Err(_) => piece /= 2,

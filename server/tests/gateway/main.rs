@@ -55,7 +55,8 @@ fn replay(exchanges: Vec<Exchange>, prefix: &str, reasons: &BTreeMap<String, Str
     let port = server.launch.client_port;
     assert!(exchanges.len() > 140, "the transcript is whole");
     let exchanges = transcript::without_users(exchanges);
-    let (mut wrong, mut differ) = (Vec::new(), Vec::new());
+    let mut wrong = Vec::new();
+    let mut differ = Vec::new();
     for exchange in exchanges.iter().filter(|exchange| exchange.status != 0) {
         let mut asked = exchange.here(server.launch.peer_port);
         asked.path = asked.path.replacen("/v3/", prefix, 1);

@@ -18,7 +18,9 @@ const STATUS: &str = "  -> HTTP ";
 
 impl Exchange {
     pub fn post(path: &str, body: &str) -> Exchange {
-        let (method, path, body) = ("POST".to_owned(), path.to_owned(), body.to_owned());
+        let method = "POST".to_owned();
+        let path = path.to_owned();
+        let body = body.to_owned();
         Exchange { method, path, body, headers: String::new(), lines: Vec::new(), status: 0 }
     }
 
@@ -52,7 +54,9 @@ pub fn read(text: &str) -> Vec<Exchange> {
         if ended {
             let mut words = line.splitn(3, ' ');
             let mut word = || words.next().unwrap_or_default().to_owned();
-            let (method, path, body) = (word(), word(), word());
+            let method = word();
+            let path = word();
+            let body = word();
             exchanges.push(Exchange { method, path, ..Exchange::post("", &body) });
             ended = false;
             continue;

@@ -29,7 +29,9 @@ fn users_and_roles_are_as_etcds() {
         *earlier.expect("the newer recording repeats requests") = newer;
     }
     assert!(exchanges.len() > 250, "the transcript is whole");
-    let (mut tokens, mut wrong, mut differ) = (Tokens::new(), Vec::new(), Vec::new());
+    let mut tokens = Tokens::new();
+    let mut wrong = Vec::new();
+    let mut differ = Vec::new();
     for exchange in exchanges.iter().filter(|exchange| exchange.status != 0) {
         let (request, user) = asked(exchange, &tokens);
         let differs = reasons.contains_key(&exchange.title());

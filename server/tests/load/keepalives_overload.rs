@@ -80,7 +80,8 @@ impl Keepers {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
-            let (id, asked) = (self.leases[lease], Instant::now());
+            let id = self.leases[lease];
+            let asked = Instant::now();
             let told = async {
                 match way {
                     Way::Stream => on_one_stream(&channel, &mut stream, id).await,
@@ -204,7 +205,8 @@ impl Flood {
         let channel = || Endpoint::from_shared(endpoint.to_owned()).unwrap().connect_lazy();
         let channels: Vec<Channel> = (0..CONNECTIONS).map(|_| channel()).collect();
         for writer in 0..WRITERS {
-            let (channel, refused) = (channels[writer % CONNECTIONS].clone(), flood.refused.clone());
+            let channel = channels[writer % CONNECTIONS].clone();
+            let refused = flood.refused.clone();
             flood.tasks.spawn(write(channel, writer, refused));
         }
         for _ in 0..DEAF {
@@ -246,13 +248,15 @@ async fn a_keepalive_is_answered_with_a_ttl_or_unavailable_however_much_else_is_
     let _machine = crate::MACHINE.write().await;
     let cluster = Cluster::start(3);
     let mut client = LeaseClient::connect(cluster.members[0].endpoint()).await.unwrap();
-    let (mut leases, mut until) = (Vec::new(), Vec::new());
+    let mut leases = Vec::new();
+    let mut until = Vec::new();
     for _ in 0..LEASES {
         until.push(Instant::now());
         leases.push(client.lease_grant(LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().into_inner().id);
     }
     let lease = leases[0];
-    let (renewed, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let renewed = AtomicUsize::new(0);
+    let stop = AtomicBool::new(false);
     let keepers = Arc::new(Keepers { leases, until: Mutex::new(until), renewed, stop });
     let mut keeping = JoinSet::new();
     for endpoint in cluster.endpoints() {

@@ -66,7 +66,8 @@ impl Client {
     }
 
     async fn write_and_read(&mut self, value: u64) -> Result<(), Status> {
-        let (key, value) = (Bytes::from(self.key.clone()), Bytes::copy_from_slice(&value.to_be_bytes()));
+        let key = Bytes::from(self.key.clone());
+        let value = Bytes::copy_from_slice(&value.to_be_bytes());
         let put = PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
         let range = RangeRequest { key, ..Default::default() };
         self.request(|mut member| {

@@ -73,7 +73,8 @@ out the members added since). To use it again, start the member once without it.
 
 pub fn page() -> String {
     let mut page = OPENING.to_owned();
-    let (mut idle, mut refused) = (Vec::new(), Vec::new());
+    let mut idle = Vec::new();
+    let mut refused = Vec::new();
     let mut heading = String::new();
     for flag in own() {
         match given(&flag.name) {
@@ -90,7 +91,8 @@ pub fn page() -> String {
             }
         }
     }
-    let (mut ignored, mut renamed) = (Vec::new(), Vec::new());
+    let mut ignored = Vec::new();
+    let mut renamed = Vec::new();
     for flag in foreign() {
         match given(&flag) {
             Outcome { refused: Some(why), .. } => refused.push((why, flag)),
@@ -172,7 +174,8 @@ fn own() -> Vec<Flag> {
         panic!("--help gives no help");
     };
     let (help, _examples) = help.split_once("\nFlags are written").expect("flags, then how to write them");
-    let (mut flags, mut heading) = (Vec::new(), String::new());
+    let mut flags = Vec::new();
+    let mut heading = String::new();
     for part in help.split("\n\n").skip(1) {
         let mut pieces = part.split("\n      --");
         if let Some(first) = pieces.next().and_then(|line| line.trim().strip_suffix(':')) {

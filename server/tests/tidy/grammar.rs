@@ -22,7 +22,8 @@ pub fn function_openings(text: &str) -> Vec<&str> {
     let qualifies = |word: &str| word.starts_with("pub") || ["", "const", "async", "unsafe"].contains(&word);
     let is_function =
         |line: &str| line.split_once("fn ").is_some_and(|(before, _)| before.split(' ').all(qualifies));
-    let (mut found, mut opening) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut opening = None;
     for line in text.lines().map(str::trim_start) {
         if let Some(comment) = line.strip_prefix("/// ") {
             opening.get_or_insert(comment);

@@ -190,7 +190,8 @@ fn comments_open_plainly() {
 
 #[test]
 fn comments_of_functions_open_with_a_verb() {
-    let (mut verbs, mut all) = (0, 0);
+    let mut verbs = 0;
+    let mut all = 0;
     for file in sources() {
         for opening in function_openings(&file.text) {
             let word = opening.split(' ').next().unwrap_or_default();

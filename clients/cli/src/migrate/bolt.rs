@@ -182,7 +182,8 @@ impl Pages {
             Bucket::Inline(page, at) => return leaf(page, *at, "an inline page", &mut visit),
             Bucket::Root(root) => *root,
         };
-        let (mut ahead, mut seen) = (vec![root], 0);
+        let mut ahead = vec![root];
+        let mut seen = 0;
         while let Some(number) = ahead.pop() {
             let page = self.read(number)?;
             seen += page.len() as u64 / self.page_bytes;

@@ -118,9 +118,15 @@ impl Sides {
     pub async fn compare(&self, revision: i64) -> Result<Comparison, Broken> {
         let total = self.source.count(&self.span, revision).await?;
         let bar = Keys::start("comparing", total);
-        let (mut from, mut to) = (self.source.walk(&self.span, revision), self.target_walk());
-        let (mut source, mut target) = (Sum::default(), Sum::default());
-        let (mut missing, mut different, mut others, mut ended, mut first) = (0, 0, 0, 0, None);
+        let mut from = self.source.walk(&self.span, revision);
+        let mut to = self.target_walk();
+        let mut source = Sum::default();
+        let mut target = Sum::default();
+        let mut missing = 0;
+        let mut different = 0;
+        let mut others = 0;
+        let mut ended = 0;
+        let mut first = None;
         while let Some(step) = self.next(&mut from, &mut to).await? {
             let differs = match step {
                 Step::OnlyRight(_) if self.keep_others => None,
@@ -152,7 +158,8 @@ impl Sides {
             }
             bar.at(source.keys, total);
         }
-        let (source, target) = (source.digested(), target.digested());
+        let source = source.digested();
+        let target = target.digested();
         Ok(Comparison { source, target, missing, different, others, ended, first })
     }
 

@@ -99,7 +99,8 @@ impl EtcdFile {
             return Err(Error::Damaged("it has no bucket of keys, so it is not etcd's".into()));
         }
         let (keys, revision) = keys(&bolt)?;
-        let (leases, accounts) = (leases(&bolt, &keys)?, accounts(&bolt)?);
+        let leases = leases(&bolt, &keys)?;
+        let accounts = accounts(&bolt)?;
         Ok(EtcdFile { bolt, keys, leases, revision, was_summed, accounts })
     }
 
@@ -110,7 +111,8 @@ impl EtcdFile {
     /// Returns the pairs from `start` on, in order, up to about `bytes` bytes. The list is empty if
     /// there are none left.
     pub fn page(&self, start: &[u8], end: &[u8], bytes: usize) -> Result<Vec<KeyValue>, Failure> {
-        let (mut pairs, mut room) = (Vec::new(), bytes);
+        let mut pairs = Vec::new();
+        let mut room = bytes;
         for (key, place) in self.range(start, end) {
             let read = self.bolt.read(place.at, place.length).and_then(|record| pair(&record));
             let name = key.escape_ascii();
@@ -174,7 +176,8 @@ fn verify(file: &File, data: u64) -> Result<(), Error> {
 
 /// Returns the newest record of each key that is not deleted, and the newest revision.
 fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, Place>, i64), Error> {
-    let (mut keys, mut newest) = (BTreeMap::new(), 0);
+    let mut keys = BTreeMap::new();
+    let mut newest = 0;
     bolt.each("key", |record| {
         let deleted = record.key.len() == REVISION_BYTES + 1 && record.key[REVISION_BYTES] == TOMBSTONE;
         if record.key.len() != REVISION_BYTES && !deleted {

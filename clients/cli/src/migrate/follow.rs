@@ -76,7 +76,8 @@ impl Sides {
                 Err(Broken::Compacted) => return Ok(Followed::Compacted),
                 Err(Broken::Failed(failure)) => return Err(failure),
             }
-            let (puts, deletes) = (writer.written.puts, writer.written.deletes);
+            let puts = writer.written.puts;
+            let deletes = writer.written.deletes;
             let leases = self.leases.count();
             status.say(&format!(
                 "revision {reached}, written since the copy: {puts}, removed: {deletes}, leases: {leases}; Ctrl-C cuts over"

@@ -89,7 +89,8 @@ impl Leases {
         for some in new.chunks(AT_ONCE) {
             let mut under_way: JoinSet<Result<(), Error>> = JoinSet::new();
             for id in some {
-                let (shared, id) = (self.shared.clone(), *id);
+                let shared = self.shared.clone();
+                let id = *id;
                 under_way.spawn(async move {
                     let known = shared.copy(id).await?;
                     shared.lock().insert(id, known);
@@ -214,7 +215,9 @@ impl Shared {
             for some in due.chunks(AT_ONCE) {
                 let mut under_way = JoinSet::new();
                 for (id, copied) in some {
-                    let (shared, id, copied) = (self.clone(), *id, *copied);
+                    let shared = self.clone();
+                    let id = *id;
+                    let copied = *copied;
                     under_way.spawn(async move { shared.renew(id, copied).await });
                 }
                 // Leases whose check failed stay due.

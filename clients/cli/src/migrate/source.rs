@@ -199,7 +199,8 @@ pub async fn latest(client: &Client) -> Result<i64, Error> {
 /// Retries a request while no member answers, for at most `PATIENCE`, so that operators can restart
 /// a member. The request must be safe to repeat.
 pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -> A) -> Result<T, Error> {
-    let (began, mut said) = (Instant::now(), false);
+    let began = Instant::now();
+    let mut said = false;
     loop {
         match ask().await {
             Err(Error::Unavailable(text) | Error::Unknown(text)) if began.elapsed() < PATIENCE => {

@@ -39,7 +39,8 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     let admin = target.users();
     let roles = add_roles(&admin, &accounts.roles).await?;
     let (users, without_password) = add_users(&admin, &accounts.users).await?;
-    let (all_users, all_roles) = (accounts.users.len(), accounts.roles.len());
+    let all_users = accounts.users.len();
+    let all_roles = accounts.roles.len();
     say(&format!("users {all_users}, roles {all_roles}; added {users} and {roles}"))?;
     if !without_password.is_empty() {
         warn(&format!(

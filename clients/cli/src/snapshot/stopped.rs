@@ -86,7 +86,8 @@ impl Stopped {
             |error: &dyn std::fmt::Display| Failure::failed(format!("cannot read the state: {error}"));
         let snapshot = self.state.store.snapshot().map_err(|error| failed(&error))?;
         let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
-        let (cluster, member) = (self.member.identity.cluster.0, self.member.identity.member.0);
+        let cluster = self.member.identity.cluster.0;
+        let member = self.member.identity.member.0;
         let name = self.state.machine.members().get(member).map(|member| member.name.clone());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let head = BackupHead {
@@ -97,7 +98,8 @@ impl Stopped {
             taken_unix_seconds: i64::try_from(now).unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
         };
-        let (mut size, mut written) = (0, Ok(()));
+        let mut size = 0;
+        let mut written = Ok(());
         let send = |piece: prost::bytes::Bytes| {
             size += piece.len() as u64;
             written = target.write(&piece);
@@ -117,7 +119,8 @@ fn mirror(from: &Path, to: &Path, unchanging: bool) -> Result<(), Failure> {
     std::fs::create_dir(to).map_err(failed)?;
     for entry in std::fs::read_dir(from).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let copy = to.join(&name);
         if path.is_dir() {
             mirror(&path, &copy, UNCHANGING.iter().any(|folder| name == *folder))?;

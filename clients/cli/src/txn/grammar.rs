@@ -29,7 +29,8 @@ pub enum Keys {
 pub fn compare(text: &[u8]) -> Result<Compare, String> {
     let wrong = || not_understood(text);
     let open = text.iter().position(|byte| *byte == b'(').ok_or_else(wrong)?;
-    let (what, rest) = (text[..open].trim_ascii(), &text[open + 1..]);
+    let what = text[..open].trim_ascii();
+    let rest = &text[open + 1..];
     let existence = matches!(what, b"absent" | b"present");
     let (key, rest) = split_key(text, rest, existence)?;
     if existence {
@@ -101,7 +102,8 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
         || format!("`{}` does nothing that is understood: see `tenure txn --help`", output::text(text));
     let trimmed = text.trim_ascii_start();
     let blank = trimmed.iter().position(|byte| *byte == b' ').ok_or_else(wrong)?;
-    let (verb, rest) = (&trimmed[..blank], trimmed[blank..].trim_ascii_start());
+    let verb = &trimmed[..blank];
+    let rest = trimmed[blank..].trim_ascii_start();
     if rest.is_empty() {
         return Err(wrong());
     }
@@ -162,8 +164,9 @@ fn keys(text: &[u8], verb: &[u8], rest: &[u8]) -> Result<Keys, String> {
     if !quotes::opens(inner)
         && let Some(blank) = inner.iter().position(u8::is_ascii_whitespace)
     {
-        let (verb, from, to) =
-            (output::text(verb), quote(&inner[..blank]), quote(inner[blank..].trim_ascii()));
+        let verb = output::text(verb);
+        let from = quote(&inner[..blank]);
+        let to = quote(inner[blank..].trim_ascii());
         return Err(format!(
             "`{}` can be read in two ways: write `{verb} {}` for this one key, or `{verb} {from} {to}` for the keys from \
              {from} up to {to}, as etcdctl reads it",

@@ -14,7 +14,8 @@ use crate::fixture::etcd::Etcd;
 /// so far.
 async fn counted(server: String) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, count) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
+    let address = listener.local_addr().unwrap().to_string();
+    let count = Arc::new(AtomicUsize::new(0));
     let connections = count.clone();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {

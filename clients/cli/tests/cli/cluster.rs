@@ -27,7 +27,8 @@ async fn data_of_another_cluster_is_not_started_in_vain() {
     let port = free_ports(3);
     Cluster::serving(home.path(), 1, port).stop();
     let refused = |dir: &Path, members: u16, port: u16| {
-        let (members, port) = (members.to_string(), port.to_string());
+        let members = members.to_string();
+        let port = port.to_string();
         let dir = dir.to_str().unwrap();
         fixture::refused(&["cluster", "--dir", dir, "--members", &members, "--client-port", &port])
     };

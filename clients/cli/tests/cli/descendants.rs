@@ -43,7 +43,8 @@ impl Job {
 
     /// Runs the job through `tenure` with these arguments, and returns once all its workers run.
     fn start(&self, pids: &str, words: &[&str]) -> Running {
-        let (script, pids) = (self.path("job.sh"), self.path(pids));
+        let script = self.path("job.sh");
+        let pids = self.path(pids);
         let command = ["--endpoints", &self.at, "--", "sh", script.to_str().unwrap(), pids.to_str().unwrap()];
         let running = Running::start(&[words, &command[..]].concat());
         until("all workers run", || workers(&pids).len() == 3);
@@ -171,7 +172,8 @@ fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
 #[test]
 fn what_a_command_leaves_in_the_background_may_finish_and_is_then_stopped() {
     let job = Job::new();
-    let (pids, written) = (job.path("left"), job.path("written"));
+    let pids = job.path("left");
+    let written = job.path("written");
     let script = format!(
         "setsid sleep 1000 > /dev/null 2>&1 & echo $! > {}; (sleep 0.3; echo done > {}) &",
         pids.display(),
@@ -205,7 +207,8 @@ impl Terminal {
         let mut command = Command::new("script");
         command.args(["-qec", "bash --norc --noprofile -i", "/dev/null"]).env("PS1", "$ ");
         let mut script = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (shown, mut output) = (Arc::new(Mutex::new(String::new())), script.stdout.take().unwrap());
+        let shown = Arc::new(Mutex::new(String::new()));
+        let mut output = script.stdout.take().unwrap();
         let screen = shown.clone();
         std::thread::spawn(move || {
             let mut bytes = [0; 1024];

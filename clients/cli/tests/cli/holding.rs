@@ -197,7 +197,8 @@ fn the_lead_is_handed_over_when_asked_for_and_history_tells_it() {
 fn a_service_is_sent_work_while_its_checks_pass() {
     let home = tempfile::tempdir().unwrap();
     let (cluster, at) = single(home.path());
-    let (port, well) = (tenure_harness::free_port().to_string(), home.path().join("well"));
+    let port = tenure_harness::free_port().to_string();
+    let well = home.path().join("well");
     let script = format!("exec:test -e {} || {{ echo 'no file'; exit 2; }}", well.display());
     let words = ["register", "web", "--id", "w1", "--port", &port, "--endpoints", &at];
     let checks = ["--check", &script, "--every", "20ms", "--check-failures", "2", "--", "sleep", "1000"];

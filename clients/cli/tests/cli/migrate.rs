@@ -24,7 +24,8 @@ fn both(release: tenure_harness::Etcd) -> (TempDir, Etcd, Cluster, Client, Clien
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(release, &home.path().join("etcd"));
     let tenure = tenure_in(home.path());
-    let (old, new) = (etcd.client(), Client::to(&tenure.endpoint(0)));
+    let old = etcd.client();
+    let new = Client::to(&tenure.endpoint(0));
     (home, etcd, tenure, old, new)
 }
 
@@ -159,7 +160,8 @@ async fn what_happens_after_the_copy_follows_until_cut_over() {
     until("the copy", async || value(&mut new, "taken").await.is_some()).await;
 
     let began = Instant::now();
-    let (mut revision, mut number) = (0, 0);
+    let mut revision = 0;
+    let mut number = 0;
     // Longer than the short lease's TTL, so it survives only if it is renewed on both sides.
     while began.elapsed() < Duration::from_secs(SHORT_S.unsigned_abs() + 2) {
         revision = old.put(&format!("live/{}", number % 7), &format!("{number}"), 0).await;
@@ -174,8 +176,8 @@ async fn what_happens_after_the_copy_follows_until_cut_over() {
     old.put("last", "before the cut", last).await;
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let output = child.wait_with_output().unwrap();
-    let (said, warned) =
-        (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
+    let said = String::from_utf8(output.stdout).unwrap();
+    let warned = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success() && said.contains("both sides agree"), "{said}{warned}");
     assert!(warned.contains("lease 4d of its own"), "{warned}");
     let mut there = contents(&mut new).await;

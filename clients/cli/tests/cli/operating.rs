@@ -73,7 +73,8 @@ async fn health_is_told_by_the_exit_code() {
     let mut client = Client::to(&at);
     let status = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     let member_id = status.header.unwrap().member_id;
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Corrupt.into();
     client.maintenance.alarm(AlarmRequest { action, member_id, alarm }).await.unwrap();
     let (code, complaint) = refused(&["endpoint", "health", "--endpoints", &at]);
     assert!(code == 1 && complaint.contains("not healthy"), "{code}: {complaint}");
@@ -95,8 +96,10 @@ impl Way {
     fn to(member: String) -> Way {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (open, received) = (Arc::new(Mutex::new(Some(Vec::new()))), Arc::new(AtomicUsize::new(0)));
-        let (streams, count) = (open.clone(), received.clone());
+        let open = Arc::new(Mutex::new(Some(Vec::new())));
+        let received = Arc::new(AtomicUsize::new(0));
+        let streams = open.clone();
+        let count = received.clone();
         std::thread::spawn(move || {
             while let Ok((near, _)) = listener.accept() {
                 let far = TcpStream::connect(&member).unwrap();
@@ -104,7 +107,8 @@ impl Way {
                 // After the cut, new connections are closed immediately.
                 let Some(streams) = &mut *open else { continue };
                 streams.extend([near.try_clone().unwrap(), far.try_clone().unwrap()]);
-                let (count, idle) = (count.clone(), Arc::new(AtomicUsize::new(0)));
+                let count = count.clone();
+                let idle = Arc::new(AtomicUsize::new(0));
                 carry(near.try_clone().unwrap(), far.try_clone().unwrap(), idle);
                 carry(far, near, count);
             }

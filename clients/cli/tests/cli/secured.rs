@@ -85,7 +85,8 @@ impl Secured {
     }
 
     fn run_at(&self, endpoints: &str, user: &str, words: &[&str]) -> Output {
-        let (cert, key) = (self.file(&format!("{user}.crt")), self.file(&format!("{user}.key")));
+        let cert = self.file(&format!("{user}.crt"));
+        let key = self.file(&format!("{user}.key"));
         let cacert = self.file("ca.crt");
         let access = ["--endpoints", endpoints, "--cacert", &cacert, "--cert", &cert, "--key", &key];
         tenure(&[&access[..], words].concat())

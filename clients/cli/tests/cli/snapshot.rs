@@ -60,13 +60,15 @@ async fn a_restored_cluster_has_the_old_keys_and_nothing_of_the_old_ids() {
     let lost = client.put("key 1", "after the backup", 0).await;
     old.stop();
 
-    let (dir, port) = (home.path().join("new"), free_ports(1));
+    let dir = home.path().join("new");
+    let port = free_ports(1);
     restore_all(&file, &dir, 1, port);
     let new = Cluster::serving(&dir, 1, port);
     let mut client = Client::to(&new.endpoint(0));
     let restored = client.everything().await;
     assert_eq!(restored.kvs, saved.kvs, "keys keep their values and their revisions");
-    let (then, now) = (saved.header.unwrap(), restored.header.unwrap());
+    let then = saved.header.unwrap();
+    let now = restored.header.unwrap();
     assert!(now.revision > then.revision + BUMP);
     assert_ne!((now.cluster_id, now.member_id), (then.cluster_id, then.member_id));
     let old_read = RangeRequest { key: bytes("key 1"), revision, ..RangeRequest::default() };
@@ -104,7 +106,8 @@ async fn members_restored_from_one_file_form_one_cluster() {
     }
     old.stop();
 
-    let (dir, port) = (home.path().join("new"), free_ports(3));
+    let dir = home.path().join("new");
+    let port = free_ports(3);
     restore_all(&file, &dir, 3, port);
     let new = Cluster::serving(&dir, 3, port);
     let written = new.leader().await.put("written", "after the restore", 0).await;
@@ -201,7 +204,8 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>, SystemTime)> {
 #[tokio::test]
 async fn a_stopped_members_directory_is_saved_as_it_is() {
     let home = tempfile::tempdir().unwrap();
-    let (dir, file) = (home.path().join("old"), home.path().join("backup.db"));
+    let dir = home.path().join("old");
+    let file = home.path().join("backup.db");
     let old = Cluster::serving(&dir, 3, free_ports(3));
     let mut leader = old.leader().await;
     let (_, revision) = fill(&mut leader).await;
@@ -222,7 +226,8 @@ async fn a_stopped_members_directory_is_saved_as_it_is() {
     let (code, complaint) = refused(&["snapshot", "save", text(&file), "--data-dir", text(home.path())]);
     assert!(code == 1 && complaint.contains("no data directory of a member"), "{code}: {complaint}");
 
-    let (dir, port) = (home.path().join("new"), free_ports(1));
+    let dir = home.path().join("new");
+    let port = free_ports(1);
     restore_all(&file, &dir, 1, port);
     let new = Cluster::serving(&dir, 1, port);
     assert_eq!(Client::to(&new.endpoint(0)).everything().await.kvs, saved.kvs);
@@ -235,11 +240,13 @@ async fn a_backup_goes_through_a_pipe() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
     fill(&mut Client::to(&cluster.endpoint(0))).await;
-    let (pipe, file, link) =
-        (home.path().join("pipe"), home.path().join("read.db"), home.path().join("link.db"));
+    let pipe = home.path().join("pipe");
+    let file = home.path().join("read.db");
+    let link = home.path().join("link.db");
     rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
     let reader = {
-        let (pipe, file) = (pipe.clone(), file.clone());
+        let pipe = pipe.clone();
+        let file = file.clone();
         std::thread::spawn(move || std::fs::write(file, std::fs::read(pipe).unwrap()).unwrap())
     };
     assert_eq!(must(&["snapshot", "save", text(&pipe), "--endpoints", &cluster.endpoint(0)]), "");

@@ -115,7 +115,9 @@ fn files_are_made_from_keys_and_follow_them() {
     let at = cluster.endpoint(0);
     let at = at.as_str();
     let file = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
-    let (template, made, told) = (file("app.tpl"), file("app.ini"), file("told"));
+    let template = file("app.tpl");
+    let made = file("app.ini");
+    let told = file("told");
     std::fs::write(
         &template,
         "{% for name, value in keys(\"app/\") | items %}\n{{ name }}={{ value }}\r\n{% endfor %}\n",

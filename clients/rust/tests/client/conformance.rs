@@ -201,7 +201,8 @@ impl Player {
         let election = self.clients[&client].0.election(self.named(text(step, "election")));
         let session = &self.clients[&client].1;
         let candidate = election.candidate(&client).value(text(step, "value")).session(session);
-        let ((tell, elected), (resign, resigned)) = (oneshot::channel(), oneshot::channel());
+        let (tell, elected) = oneshot::channel();
+        let (resign, resigned) = oneshot::channel();
         let lead = |term: Term| async move {
             let _ = tell.send(term);
             let _ = resigned.await;
@@ -221,7 +222,8 @@ impl Player {
     async fn found(&mut self, client: &str, step: &Value) {
         let count = step["count"].as_u64().unwrap() as usize;
         if !self.resolvers.contains_key(client) {
-            let (registry, service) = (self.clients[client].0.registry(), self.named(text(step, "service")));
+            let registry = self.clients[client].0.registry();
+            let service = self.named(text(step, "service"));
             self.resolvers.insert(client.to_owned(), registry.resolve(&service).await.unwrap());
         }
         let resolver = self.resolvers.get_mut(client).unwrap();

@@ -77,7 +77,8 @@ async fn term_that_ended_during_a_disconnection_is_lost() {
         let candidate = client.election("e").candidate("a").session(&session);
         let result = bounded(candidate.run(async |term| {
             proxy.set(Mode::Cut);
-            let (name, token) = ("e".to_owned(), term.token());
+            let name = "e".to_owned();
+            let token = term.token();
             if stand_again {
                 let url = format!("http://{}", cluster.endpoint());
                 let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();

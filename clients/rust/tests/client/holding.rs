@@ -50,7 +50,8 @@ async fn a_lock_is_given_back_when_the_code_has_ended_and_not_before() {
     let ended = Arc::new(AtomicBool::new(false));
     let lock = client.lock("x");
     let first = lock.run(|held| {
-        let (client, ended) = (client.clone(), ended.clone());
+        let client = client.clone();
+        let ended = ended.clone();
         async move {
             until("another waits", || async {
                 client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count == 1
@@ -81,10 +82,13 @@ async fn a_holder_who_is_cut_off_is_told_in_time_and_then_dropped() {
     let direct = cluster.client();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let client = quick(&proxy.endpoint);
-    let (told, dropped) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let told = Arc::new(AtomicBool::new(false));
+    let dropped = Arc::new(AtomicBool::new(false));
     let lock = client.lock("x").ttl(TTL);
     let run = lock.run(|held| {
-        let (flag, told, direct) = (Flag(dropped.clone()), told.clone(), direct.clone());
+        let flag = Flag(dropped.clone());
+        let told = told.clone();
+        let direct = direct.clone();
         proxy.set(Mode::BlackHole);
         async move {
             let _flag = flag;
@@ -223,8 +227,10 @@ async fn whose_lock_is_broken_is_told_by_whom_and_why() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let locked = client.lock("x").acquire().await.unwrap();
-    let (name, token) = ("x".to_owned(), locked.token());
-    let (reason, by) = ("the host is dead".to_owned(), "an operator".to_owned());
+    let name = "x".to_owned();
+    let token = locked.token();
+    let reason = "the host is dead".to_owned();
+    let by = "an operator".to_owned();
     let request = BreakLockRequest { name, token, reason, by, ..BreakLockRequest::default() };
     assert!(client.operate().break_lock(request).await.unwrap().broken);
     let why = tokio::time::timeout(BOUND, locked.lost()).await.unwrap().to_string();
@@ -301,7 +307,8 @@ async fn a_shared_grant_becomes_exclusive_only_alone() {
     assert!(!first.upgrade().await.unwrap(), "there is another holder");
     second.release().await.unwrap();
 
-    let (before, token) = (first.held(), first.token());
+    let before = first.held();
+    let token = first.token();
     assert!(first.upgrade().await.unwrap());
     assert!(first.token() > token);
     assert!(matches!(before.kv().put("k", "old").await, Err(Error::Stale(_))));

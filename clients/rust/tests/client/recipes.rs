@@ -33,7 +33,8 @@ async fn a_connection_is_a_store_as_recipes_want_it() {
 #[tokio::test]
 async fn a_lock_is_handed_over_in_the_revision_of_its_release() {
     let cluster = Cluster::single();
-    let (one, other) = (Remote::new(cluster.client()), Remote::new(cluster.client()));
+    let one = Remote::new(cluster.client());
+    let other = Remote::new(cluster.client());
     one.grant(1, 600).await.unwrap();
     other.grant(2, 600).await.unwrap();
     let Acquired::Granted { grants, .. } = lock::acquire(&one, &root(), request(1, "a"), true).await.unwrap()

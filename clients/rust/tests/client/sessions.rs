@@ -79,7 +79,8 @@ async fn closed_it_is_gone_at_once_on_both_sides() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let session = client.session(Duration::from_secs(600)).await.unwrap();
-    let (told, other_handle) = (session.clone(), session.clone());
+    let told = session.clone();
+    let other_handle = session.clone();
     session.close().await.unwrap();
     assert_eq!(told.lost().await, Loss::Closed);
     assert_eq!(other_handle.state(), State::Lost(Loss::Closed));

@@ -102,7 +102,8 @@ async fn take_a_term_at_once(store: Gated, request: CampaignRequest) {
 /// Settings of all explorations. Recipes change their behaviour at the eighth conflict in a row.
 fn rules(deaths_max: usize, whole_looks: bool) -> Rules {
     const TRIES_IN_ORDER: u32 = 8;
-    let (tries_max, forgotten) = (Some(TRIES_IN_ORDER), Some(is_forgotten as Forgotten));
+    let tries_max = Some(TRIES_IN_ORDER);
+    let forgotten = Some(is_forgotten as Forgotten);
     Rules {
         deaths_max,
         whole_looks,
@@ -183,7 +184,8 @@ fn every_order_of(clients: i64, waiting: bool, deaths_max: usize, whole_looks: b
     let explored = explore(scene, audit, |scene, over| check(scene, over, waiting));
     assert!(explored.ends > 0);
     let what = if waiting { "who wait" } else { "who do not wait" };
-    let (looks, seconds) = (if whole_looks { "whole" } else { "torn" }, begun.elapsed().as_secs());
+    let looks = if whole_looks { "whole" } else { "torn" };
+    let seconds = begun.elapsed().as_secs();
     eprintln!(
         "{clients} candidates {what}, {deaths_max} ends of sessions, {looks} looks: {explored:?}, {seconds} s"
     );
@@ -269,7 +271,8 @@ fn every_order_of_a_switchover(deaths_max: usize, whole_looks: bool) {
         }
     });
     assert!(explored.ends > 0);
-    let (looks, seconds) = (if whole_looks { "whole" } else { "torn" }, begun.elapsed().as_secs());
+    let looks = if whole_looks { "whole" } else { "torn" };
+    let seconds = begun.elapsed().as_secs();
     eprintln!("a switchover, {deaths_max} ends of sessions, {looks} looks: {explored:?}, {seconds} s");
 }
 
@@ -286,12 +289,14 @@ fn judge(scene: &Scene, outcome: &TransferEvent, deaths_max: usize) {
         // b had become the leader already, so no leader was asked to hand over.
         Phase::Committed if outcome.handover.is_none() => {}
         Phase::Committed => {
-            let (old, new) = (term(outcome.epoch - 1), term(outcome.epoch));
+            let old = term(outcome.epoch - 1);
+            let new = term(outcome.epoch);
             assert_eq!((new.token, new.leader.as_ref().unwrap().id.as_str()), (outcome.token, "b"));
             assert_eq!((old.end(), old.end_revision), (End::Transferred, new.token), "no vacancy between");
         }
         Phase::Forced => {
-            let (old, new) = (term(outcome.epoch - 1), term(outcome.epoch));
+            let old = term(outcome.epoch - 1);
+            let new = term(outcome.epoch);
             assert_eq!((old.end(), new.leader.as_ref().unwrap().id.as_str()), (End::SessionExpired, "b"));
         }
         // The session of b has ended, or there was no leader at that moment.

@@ -274,7 +274,8 @@ impl Present {
                 }
                 ["term", "past", epoch] => {
                     let term = ElectionTerm::decode(kv.value.clone()).unwrap();
-                    let (epoch, lost) = (epoch.parse().unwrap(), term.end() == End::SessionExpired);
+                    let epoch = epoch.parse().unwrap();
+                    let lost = term.end() == End::SessionExpired;
                     present.tokens.insert(epoch, term.token);
                     present.past.insert(epoch, (term.end(), kv.mod_revision));
                     present.gone.insert(epoch, kv.mod_revision - i64::from(lost));

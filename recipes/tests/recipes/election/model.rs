@@ -258,7 +258,8 @@ impl Clients {
                 insist(async move || elections.update_candidate(&request).await.map(drop));
             }
             Deed::Withdraw { who } => {
-                let (session_id, candidate_id) = (self.sessions[who], id(who));
+                let session_id = self.sessions[who];
+                let candidate_id = id(who);
                 let request = WithdrawRequest { name: name(), session_id, candidate_id };
                 insist(async move || elections.withdraw(&request).await.map(drop));
             }

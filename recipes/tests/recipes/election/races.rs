@@ -152,7 +152,8 @@ fn whoever_interrupts_a_switchover_no_third_wins_it() {
         let slow = Slow(ground.store.clone());
         let elections = Elections::new(slow.clone(), Root::server());
         let mut tasks = Tasks::default();
-        let (operator, leader) = (elections.clone(), elections.clone());
+        let operator = elections.clone();
+        let leader = elections.clone();
         let clients = vec![
             tasks.start(async move {
                 let Ok(mut following) = operator.transfer(&transfer("t", "b")).await else {
@@ -200,7 +201,8 @@ fn whoever_withdraws_and_is_told_so_does_not_lead_afterwards() {
         let token = ground.token();
         let elections = Elections::new(Slow(ground.store.clone()), Root::server());
         let mut tasks = Tasks::default();
-        let (leader, leaving) = (elections.clone(), elections.clone());
+        let leader = elections.clone();
+        let leaving = elections.clone();
         let clients = vec![
             tasks.start(async move {
                 let request = ElectionResignRequest { name: NAME.into(), token, ..Default::default() };

@@ -23,7 +23,8 @@ use crate::support::{Fault, Tasks, run};
 /// Starts a campaign. Returns its events, which accumulate while it runs.
 fn follow(tasks: &mut Tasks, ground: &Ground, request: CampaignRequest) -> Arc<Mutex<Vec<Told>>> {
     let told = Arc::new(Mutex::new(Vec::new()));
-    let (seen, elections) = (told.clone(), ground.elections());
+    let seen = told.clone();
+    let elections = ground.elections();
     tasks.start(async move {
         let mut campaign = elections.campaign(&request).await.unwrap().helping();
         while let Some((_, event)) = campaign.next().await.unwrap() {
@@ -212,7 +213,8 @@ fn a_vacancy_is_told_and_every_term_once() {
     let ground = Ground::with([1, 2]);
     let mut tasks = Tasks::default();
     let told = Arc::new(Mutex::new(Vec::new()));
-    let (seen, elections) = (told.clone(), ground.elections());
+    let seen = told.clone();
+    let elections = ground.elections();
     tasks.start(async move {
         let request = ElectionObserveRequest { name: NAME.into(), from_epoch: 1 };
         let mut observation = elections.observe(&request).await.unwrap();

@@ -254,7 +254,8 @@ fn an_outcome_survives_that_its_follower_was_away() {
     });
     tasks.step(&follower);
     ground.resign(ground.token());
-    let (epoch, token) = (2, ground.token());
+    let epoch = 2;
+    let token = ground.token();
     ground.stand("a", 1);
     ground.store.compact(ground.store.revision());
     tasks.settle();

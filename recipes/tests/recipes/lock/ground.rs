@@ -106,7 +106,8 @@ impl Ground {
     }
 
     pub fn wait(&mut self, place: &QueuePlace) -> Started<Result<Waited, Failure>> {
-        let (store, place) = (self.store.clone(), place.clone());
+        let store = self.store.clone();
+        let place = place.clone();
         self.tasks.start(async move { lock::wait(&store, &root(), &place).await })
     }
 
@@ -134,7 +135,8 @@ impl Ground {
     }
 
     pub fn leave(&self, name: &str, session: i64, id: &str) -> bool {
-        let (name, owner) = (name.to_owned(), owner(session, id));
+        let name = name.to_owned();
+        let owner = owner(session, id);
         self.run(|store| async move { lock::leave(&store, &root(), &[name], &owner, 0).await.unwrap() })
     }
 

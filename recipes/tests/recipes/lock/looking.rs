@@ -55,7 +55,8 @@ fn an_acquisition_is_followed_from_its_place_to_its_end() {
     let Some(AcquireState::Granted(grant)) = followed.told(&granted) else { panic!() };
     let asked = followed.ask(&mut ground.tasks);
     let word = ReleaseRequested { reason: "upgrade".into(), by: "ops".into() };
-    let (token, said) = (grant.token, word.clone());
+    let token = grant.token;
+    let said = word.clone();
     assert!(ground.run(|store| async move {
         lock::request_release(&store, &root(), "x", token, None, &said).await.unwrap()
     }));

@@ -134,7 +134,8 @@ fn locks_do_what_the_naive_reference_does_whatever_gets_lost() {
         let mut chance = Chance(seed() + story * 7919 + 1);
         let mut ground = Ground::with_sessions(&(1..=SESSIONS).collect::<Vec<_>>());
         ground.reconciler();
-        let (mut naive, mut story) = (Naive::default(), Vec::new());
+        let mut naive = Naive::default();
+        let mut story = Vec::new();
         for step in 0..80 {
             if chance.below(3) == 0 {
                 let fault = if chance.below(2) == 0 { Fault::ReplyLost } else { Fault::RequestLost };
@@ -176,7 +177,8 @@ fn deed(chance: &mut Chance, ground: &Ground, naive: &mut Naive, story: &mut Vec
                 return;
             };
             story.push(format!("{who:?} leaves {name}"));
-            let (names, owner) = (vec![name.clone()], owner(who.0, &who.1));
+            let names = vec![name.clone()];
+            let owner = owner(who.0, &who.1);
             ground.run(|store| async move {
                 while lock::leave(&store, &root(), &names, &owner, 0).await.is_err() {}
             });

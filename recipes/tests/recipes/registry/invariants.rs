@@ -18,7 +18,8 @@ pub fn check(store: &Store, seed: u64) {
     for kv in store.keys(b"/_tenure/registry/") {
         let key = String::from_utf8(kv.key.to_vec()).unwrap();
         let segments: Vec<&str> = key.split('/').collect();
-        let (kind, id) = (segments[4], segments.get(5).copied().unwrap_or_default());
+        let kind = segments[4];
+        let id = segments.get(5).copied().unwrap_or_default();
         if kind == "instance" {
             let record = InstanceRecord::decode(kv.value.clone()).unwrap();
             instances.insert(id.to_owned(), (record, kv));

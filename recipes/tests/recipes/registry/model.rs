@@ -64,7 +64,8 @@ enum Wish {
 
 impl Wish {
     fn random(dice: &mut Dice, ids: u64) -> Wish {
-        let (id, incarnation) = (dice.below(ids).to_string(), 1 + dice.below(3) as i64);
+        let id = dice.below(ids).to_string();
+        let incarnation = 1 + dice.below(3) as i64;
         let service = SERVICE.to_owned();
         match dice.below(21) {
             0..6 => {
@@ -242,7 +243,8 @@ fn one_story(seed: u64, met: &mut Met) {
             if let Wish::Project(which) = wish {
                 projected = projections(which);
             }
-            let (registry, asked) = (world.registry.clone(), wish.clone());
+            let registry = world.registry.clone();
+            let asked = wish.clone();
             let said = run(async move { asked.ask(&registry).await });
             world.store.no_faults();
             world.tasks.settle();
@@ -251,7 +253,8 @@ fn one_story(seed: u64, met: &mut Met) {
             told.push(format!("{wish:?} -> {said}"));
             assert_eq!(said, should, "seed {seed}\n{}", told.join("\n"));
         }
-        let (is, should) = (comparable(world.lookup()), comparable(reference.instances()));
+        let is = comparable(world.lookup());
+        let should = comparable(reference.instances());
         assert_eq!(is, should, "seed {seed}\n{}", told.join("\n"));
         assert_eq!(is_protected(&world), reference.is_protected(), "seed {seed}\n{}", told.join("\n"));
         assert_eq!(consumer.seen().instances, world.lookup(), "seed {seed}\n{}", told.join("\n"));
@@ -288,7 +291,8 @@ fn one_scramble(seed: u64) {
     let mut dice = Dice::new(seed);
     let store = support::Store::default();
     let calendar = std::sync::Arc::default();
-    let (slow, supply) = (Stepwise(store.clone()), supply(&calendar));
+    let slow = Stepwise(store.clone());
+    let supply = supply(&calendar);
     let registry = Registry::new(slow.clone(), Root::server(), supply.clone());
     let settled = Registry::new(store.clone(), Root::server(), supply);
     let mut tasks = Tasks::default();
@@ -303,7 +307,8 @@ fn one_scramble(seed: u64) {
     let mut clients: Vec<Started<String>> = Vec::new();
     for _ in 0..40 {
         while clients.len() < 3 {
-            let (wish, registry) = (Wish::random(&mut dice, 4), registry.clone());
+            let wish = Wish::random(&mut dice, 4);
+            let registry = registry.clone();
             clients.push(tasks.start(async move { wish.ask(&registry).await }));
         }
         for _ in 0..dice.below(60) {

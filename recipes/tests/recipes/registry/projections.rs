@@ -78,7 +78,8 @@ fn who_moves_is_overwritten_in_one_revision() {
 #[test]
 fn who_is_not_to_be_sent_traffic_is_not_shown() {
     let mut world = world_with(3);
-    let (all, without) = (keys(&world.store).len(), 4);
+    let all = keys(&world.store).len();
+    let without = 4;
     let changes = [
         (Change::Drain(Drain::default()), Change::Undrain(true)),
         (Change::Maintenance(true), Change::Maintenance(false)),

@@ -25,7 +25,8 @@ fn slow(world: &World) -> Registry<Stepwise> {
 /// Returns a supply whose lease ids differ from those of the world's own.
 fn supply_apart(world: &World) -> tenure_recipes::registry::Dependencies {
     let supply = supply(&world.calendar);
-    let (lease, unix_ms) = (supply.lease.clone(), supply.unix_ms.clone());
+    let lease = supply.lease.clone();
+    let unix_ms = supply.unix_ms.clone();
     tenure_recipes::registry::Dependencies {
         lease: std::sync::Arc::new(move || (*lease)() + 1_000_000),
         unix_ms,
@@ -37,7 +38,8 @@ fn drain(deadline_s: i64, end: End) -> Change {
 }
 
 fn setting(id: &str, change: Change) -> SetInstanceRequest {
-    let (service, id) = (SERVICE.to_owned(), id.to_owned());
+    let service = SERVICE.to_owned();
+    let id = id.to_owned();
     SetInstanceRequest { service, id, change: Some(change), ..SetInstanceRequest::default() }
 }
 
@@ -203,7 +205,9 @@ fn of_two_services_that_want_one_place_one_gets_it() {
             policy: Some(ServicePolicy { projections: vec![into_naming("web", "")], ..Default::default() }),
             if_revision: 0,
         };
-        let (registry, first, second) = (slow(&world), ask("first"), ask("second"));
+        let registry = slow(&world);
+        let first = ask("first");
+        let second = ask("second");
         let setting = world.tasks.start(async move { registry.set_policy(first).await.is_ok() });
         for _ in 0..calls {
             world.tasks.step(&setting);

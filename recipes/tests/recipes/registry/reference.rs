@@ -200,7 +200,8 @@ impl Reference {
             if self.protected.is_some() && is_lost_lately(entry, now) {
                 entry.lost = None;
             } else if self.protected.is_none() && is_unheard(entry, now) {
-                let (stays, lately) = (DEREGISTER_AFTER_S * 1_000, WINDOW_S * 1_000);
+                let stays = DEREGISTER_AFTER_S * 1_000;
+                let lately = WINDOW_S * 1_000;
                 entry.lost = Some(Lost { stays_until: now + stays, lately_until: now + lately });
             }
         }

@@ -27,7 +27,8 @@ fn a_remote_instance_needs_a_check_and_starts_without_a_verdict() {
     assert_eq!(world.routable(), 1);
 
     let nothing = ServicePolicy { check: Some(HealthCheck::default()), ..ServicePolicy::default() };
-    let (registry, service) = (world.registry.clone(), SERVICE.to_owned());
+    let registry = world.registry.clone();
+    let service = SERVICE.to_owned();
     let request = SetServicePolicyRequest { service, policy: Some(nothing), if_revision: 0 };
     let refused = run(async move { registry.set_policy(request).await }).unwrap_err().to_string();
     assert!(refused.contains("asks nothing"), "{refused}");

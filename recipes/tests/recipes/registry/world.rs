@@ -30,7 +30,8 @@ pub struct World {
 
 impl World {
     pub fn new() -> World {
-        let (store, calendar) = (Store::default(), Arc::new(AtomicI64::new(1_000_000)));
+        let store = Store::default();
+        let calendar = Arc::new(AtomicI64::new(1_000_000));
         let registry = Registry::new(store.clone(), Root::server(), supply(&calendar));
         World { store, registry, tasks: Tasks::default(), calendar }
     }
@@ -258,7 +259,8 @@ pub async fn reconciler<P: Primitives>(store: P, registry: Registry<P>) -> Failu
 }
 
 pub fn supply(calendar: &Arc<AtomicI64>) -> Dependencies {
-    let (leases, calendar) = (AtomicI64::new(1_000), calendar.clone());
+    let leases = AtomicI64::new(1_000);
+    let calendar = calendar.clone();
     Dependencies {
         lease: Arc::new(move || leases.fetch_add(1, Ordering::Relaxed)),
         unix_ms: Arc::new(move || calendar.load(Ordering::Relaxed)),

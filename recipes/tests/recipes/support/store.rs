@@ -161,7 +161,8 @@ impl World {
             Some(Fault::Expires(lease)) => self.expire(lease),
             Some(Fault::ReplyLost | Fault::ExpiresAfter(_)) | None => {}
         }
-        let (mut txn, mut revisions) = (txn.clone(), Vec::new());
+        let mut txn = txn.clone();
+        let mut revisions = Vec::new();
         for operation in &mut txn.success {
             if let Some(Request::RequestRange(range)) = &mut operation.request {
                 revisions.extend(self.look_back(range));

@@ -160,7 +160,8 @@ impl<R: Read> Reader<R> {
 
     fn pair(&mut self) -> Result<Item, ReadError> {
         let at = self.here();
-        let (key, value) = (self.part()?, self.part()?);
+        let key = self.part()?;
+        let value = self.part()?;
         if key == stored::APPLIED || self.last_key.as_ref().is_some_and(|last| key <= *last) {
             return Err(damaged(at, format!("the state at {key:?} does not follow the one before")));
         }
@@ -202,7 +203,8 @@ impl<R: Read> Reader<R> {
     fn frame(&mut self) -> Result<u8, ReadError> {
         let at = self.offset;
         let mut start = self.exactly(5, "the beginning of a frame")?;
-        let (length, kind) = (u64::from(start.get_u32()), start.get_u8());
+        let length = u64::from(start.get_u32());
+        let kind = start.get_u8();
         if length > FRAME_BYTES_MAX {
             return Err(damaged(at, format!("a frame of {length} bytes, more than there can be")));
         }

@@ -35,7 +35,8 @@ impl Backlog {
 
     /// Returns the oldest batches: at least one if there is any, up to `bytes_max`.
     pub fn oldest(&self, bytes_max: usize) -> Vec<Arc<Batch>> {
-        let (mut taken, mut bytes) = (0, 0);
+        let mut taken = 0;
+        let mut bytes = 0;
         let fits = |pending: &&Pending| {
             let fits = taken == 0 || bytes + pending.batch.weight() <= bytes_max;
             taken += 1;

@@ -81,7 +81,8 @@ impl Database {
                 .max_memtable_size(MEMTABLE_UNBOUNDED)
                 .expect_point_read_hits(true)
         };
-        let (records, meta) = (database.keyspace("rev", keyspace)?, database.keyspace("meta", keyspace)?);
+        let records = database.keyspace("rev", keyspace)?;
+        let meta = database.keyspace("meta", keyspace)?;
         // The library syncs the contents of these directories, but not their own directory entries.
         for keyspaces in [&records, &meta].into_iter().filter_map(|keyspace| keyspace.path().parent()) {
             sync_directory(keyspaces)?;
@@ -286,7 +287,8 @@ impl Database {
 
     /// Returns a view of what is committed. Later commits do not change it.
     pub fn view(&self) -> DatabaseView {
-        let (records, meta) = (self.records.clone(), self.meta.clone());
+        let records = self.records.clone();
+        let meta = self.meta.clone();
         DatabaseView { snapshot: self.database.snapshot(), records, meta }
     }
 

@@ -207,14 +207,16 @@ enum Portion {
 impl Filler {
     fn start(path: PathBuf, shared: &Shared) -> Result<Filler, InstallError> {
         let (sender, receiver) = sync_channel(CHUNKS_MAX);
-        let (options, database) = (shared.options.clone(), path.clone());
+        let options = shared.options.clone();
+        let database = path.clone();
         let thread = background::start("store-install", move || {
             fill(Database::open(&database, &options).map_err(failed("create the database"))?, &receiver)
         })
         .map_err(|error| {
             InstallError(format!("start the thread of an install: {error}; free memory and try again"))
         })?;
-        let (sender, thread) = (Some(sender), Some(thread));
+        let sender = Some(sender);
+        let thread = Some(thread);
         Ok(Filler { path, chunk: Vec::new(), chunk_bytes: 0, sender, thread, finished: false })
     }
 

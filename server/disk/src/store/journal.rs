@@ -83,7 +83,8 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let file = File::options().read(true).write(true).open(&path)?;
     let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, &file), batch: Vec::new() };
     let synced = read_number(&dir.join(SYNCED))?;
-    let (mut kept, mut last) = (0, None);
+    let mut kept = 0;
+    let mut last = None;
     while let Some(seqno) = batches.next()? {
         if Some(seqno) > synced {
             file.write_all_at(&batches.batch, kept)?;
@@ -176,7 +177,8 @@ impl Batches<'_> {
         if !self.take(1 + CHECKSUM_BYTES + TRAILER.len())? {
             return Ok(None);
         }
-        let (items, trailer) = (&self.batch[START_BYTES..end], &self.batch[end..]);
+        let items = &self.batch[START_BYTES..end];
+        let trailer = &self.batch[end..];
         let whole = trailer[0] == END
             && trailer[1 + CHECKSUM_BYTES..] == *TRAILER
             && u64_at(trailer, 1) == xxhash_rust::xxh3::xxh3_64(items);

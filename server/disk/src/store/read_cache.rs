@@ -73,7 +73,8 @@ impl ReadCache {
         let number = place.main.cast_unsigned().rotate_left(20) ^ u64::from(place.sub);
         // Fibonacci hashing: neighbours get slots far apart.
         let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let (slot, mark) = (hash >> (64 - MARKS_BITS), (hash >> 8) as u32 | 1);
+        let slot = hash >> (64 - MARKS_BITS);
+        let mark = (hash >> 8) as u32 | 1;
         self.marks[slot as usize].swap(mark, Ordering::Relaxed) == mark
     }
 }

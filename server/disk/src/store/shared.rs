@@ -200,7 +200,8 @@ impl Shared {
 
     pub fn figures(&self) -> Figures {
         let state = self.state.lock();
-        let (pending_batches, pending_bytes) = (state.backlog.len(), state.backlog.bytes());
+        let pending_batches = state.backlog.len();
+        let pending_bytes = state.backlog.bytes();
         let engine = Arc::clone(&state.engine);
         drop(state);
         Figures {

@@ -51,7 +51,8 @@ impl Appender {
     /// may be overwritten with zeros.
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let head = (offset % PAGE as u64) as usize;
-        let (from, end) = (offset - head as u64, head + bytes.len());
+        let from = offset - head as u64;
+        let end = head + bytes.len();
         let padded = end.next_multiple_of(PAGE);
         if self.direct.is_none() || bytes.len() > DIRECT_BYTES_MAX || from + padded as u64 > self.size {
             return self.file.write_all_at(bytes, offset);

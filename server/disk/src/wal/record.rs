@@ -210,9 +210,12 @@ impl Bytes<'_> {
     fn checkpoint(&mut self) -> Option<Checkpoint> {
         let voted = self.flag()?;
         let vote = self.vote()?;
-        let (last, purged, committed) = (self.maybe_id()?, self.maybe_id()?, self.maybe_id()?);
+        let last = self.maybe_id()?;
+        let purged = self.maybe_id()?;
+        let committed = self.maybe_id()?;
         let previous = self.flag()?;
-        let (segment, end) = (self.u64()?, self.u32()?);
+        let segment = self.u64()?;
+        let end = self.u32()?;
         let standing = LogMetadata { vote: voted.then_some(vote), last, purged, committed };
         Some(Checkpoint { standing, previous: previous.then_some((segment, end)) })
     }

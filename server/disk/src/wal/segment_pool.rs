@@ -239,7 +239,8 @@ impl SegmentPreparer {
     /// the log.
     fn retire(&mut self, segments: Vec<Arc<Segment>>) {
         for segment in segments {
-            let (number, path) = (segment.number, segment.path.clone());
+            let number = segment.number;
+            let path = segment.path.clone();
             if let Err(error) = self.retire_one(segment) {
                 let text = format!("could not give up the purged log file {}: {error}", path.display());
                 self.observer.notify(WalEvent::Trouble(&text));

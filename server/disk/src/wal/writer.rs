@@ -226,7 +226,9 @@ impl Writer {
         self.chain = chain;
         self.next_batch += 1;
         self.standing_before = self.standing;
-        let (bytes, write, sync) = (bytes.len() as u64, wrote - began, wrote.elapsed());
+        let bytes = bytes.len() as u64;
+        let write = wrote - began;
+        let sync = wrote.elapsed();
         Ok(Written { begun, position, bytes, write, sync })
     }
 

@@ -26,7 +26,8 @@ fn written(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
         store.write(vec![Write::Record { at: place(main), bytes }], Bytes::from_static(b"1")).unwrap();
     }
     for (key, value) in [("la", "lease"), ("ma", ""), ("mb", "member")] {
-        let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
+        let key = Bytes::from_static(key.as_bytes());
+        let value = Bytes::from_static(value.as_bytes());
         items.push(Item::Meta(key.clone(), value.clone()));
         store.write(vec![Write::Meta { key, value: Some(value) }], Bytes::from_static(b"2")).unwrap();
     }
@@ -119,7 +120,8 @@ fn every_cut_is_noticed() {
 fn sealed_nonsense_is_refused_with_its_reason() {
     let record = |main: i64| [&place(main).encode()[..], &1u32.to_be_bytes(), b"x"].concat();
     let end = |records: u64, pairs: u64| [records.to_be_bytes(), pairs.to_be_bytes()].concat();
-    let (three, two) = (record(3), record(2));
+    let three = record(3);
+    let two = record(2);
     let long = [&place(2).encode()[..], &9u32.to_be_bytes(), b"x"].concat();
     let pair = |key: &[u8]| [&(key.len() as u32).to_be_bytes()[..], key, &0u32.to_be_bytes()].concat();
     let cases: [(&[Frame<'_>], &str); 11] = [

@@ -133,7 +133,8 @@ fn any_pages_written_since_the_last_sync_may_be_lost() {
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
     let journal = dir.path().join("state-0000/0.jnl");
     let written = || fs::read(&journal).unwrap().iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    let (mut index, mut commits) = (0, 0);
+    let mut index = 0;
+    let mut commits = 0;
     let mut write = |last: u64| {
         while index < last {
             // A commit takes one to twenty pages, so its end may be on disk without its middle.

@@ -204,7 +204,8 @@ fn varied() -> (FakeDisk, Content) {
 #[test]
 fn any_flipped_bit_is_harmless_or_refused() {
     let (disk, before) = varied();
-    let (mut refused, mut harmless) = (0, 0);
+    let mut refused = 0;
+    let mut harmless = 0;
     for path in segment_files(&disk) {
         // This includes 40 bytes that have not been written yet.
         for bit in 0..(written_bytes(&disk, &path) + 40) * 8 {

@@ -93,7 +93,9 @@ fn a_failed_sync_breaks_the_log() {
     let wal = open(&disk);
     append(&wal, 1, 1..2, 10).unwrap();
     let said = Arc::new(Mutex::new(Vec::new()));
-    let (inner, failing, hear) = (wal.clone(), disk.clone(), said.clone());
+    let inner = wal.clone();
+    let failing = disk.clone();
+    let hear = said.clone();
     wal.save_vote(vote(1), move |first| {
         assert!(first.is_ok());
         failing.fail_sync_after(0);
@@ -155,7 +157,8 @@ fn recycled_files_never_give_back_old_entries() {
         }
         assert!(segment_files(&disk).len() <= 5, "purged files go");
     }
-    let (all, fresh) = (seen.len(), fresh as usize);
+    let all = seen.len();
+    let fresh = fresh as usize;
     assert!(all > 100 && fresh < all, "of {all} segments {fresh} were new files");
 }
 

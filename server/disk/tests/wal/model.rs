@@ -169,7 +169,8 @@ fn run(steps: Vec<Step>, direct: bool, options: WalOptions) {
             Step::Together(asks) => {
                 // Requests made in a callback wait in the queue until it returns.
                 let shared = Arc::new(Mutex::new(model));
-                let (inner, asked) = (wal.clone(), shared.clone());
+                let inner = wal.clone();
+                let asked = shared.clone();
                 wal.append(Vec::new(), move |_| {
                     for ask in asks {
                         asked.lock().ask(&inner, ask);

@@ -50,7 +50,8 @@ fn in_time(exchanges: &[Exchange]) -> Result<(), String> {
             floors[number] = known;
             continue;
         };
-        let (exchange, floor) = (&exchanges[number], floors[number]);
+        let exchange = &exchanges[number];
+        let floor = floors[number];
         let least = if changed(exchange) { floor + 1 } else { floor };
         if at < least {
             return Err(format!(
@@ -82,7 +83,9 @@ fn right(scene: &Scene<'_>, exchanges: &[Exchange]) -> Result<(), String> {
         }
     }
     answers.sort_by_key(|(at, ..)| *at);
-    let (mut before, mut state, mut stands) = (State::new(), State::new(), 1);
+    let mut before = State::new();
+    let mut state = State::new();
+    let mut stands = 1;
     let mut revisions = scene.truth.revisions().peekable();
     for (at, exchange, told) in answers {
         while stands < at {

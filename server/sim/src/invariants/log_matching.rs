@@ -66,7 +66,8 @@ fn compare(one: &Wal, other: &Wal) -> Result<(), String> {
         let state = wal.state();
         (state.last_purged.map_or(0, |id| id.index), state.last.map_or(0, |id| id.index))
     };
-    let ((one_first, one_last), (other_first, other_last)) = (span(one), span(other));
+    let (one_first, one_last) = span(one);
+    let (other_first, other_last) = span(other);
     let mut met = None;
     for index in (one_first.max(other_first)..=one_last.min(other_last)).rev() {
         let (Some(id), Some(other_id)) = (one.id(index), other.id(index)) else { continue };

@@ -13,7 +13,8 @@ pub struct NoEarlyExpiry;
 /// Returns the time at which each lease's keys were deleted: when the first member applied the
 /// deletion.
 pub fn ends(truth: &Truth) -> BTreeMap<i64, crate::journal::Moment> {
-    let (mut state, mut ends) = (State::new(), BTreeMap::new());
+    let mut state = State::new();
+    let mut ends = BTreeMap::new();
     for (_, happened) in truth.revisions() {
         for event in happened.events.iter().filter(|event| event.place.tombstone) {
             if let Some(held) = state.get(&event.kv.key).filter(|held| held.lease != 0) {

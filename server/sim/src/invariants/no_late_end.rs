@@ -82,7 +82,8 @@ impl Invariant for NoLateEnd {
 
 /// Returns the start of the first period of writes that lasted long enough.
 fn at_work(seen: impl Iterator<Item = u64>) -> Option<u64> {
-    let (mut began_ms, mut last_ms) = (0, 0);
+    let mut began_ms = 0;
+    let mut last_ms = 0;
     for ms in seen {
         if ms > last_ms + PAUSE_MS {
             began_ms = ms;

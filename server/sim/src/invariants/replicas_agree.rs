@@ -44,7 +44,8 @@ impl ReplicasAgree {
             let state = state(sight)?;
             let (known, whose) = self.states.entry(index).or_insert_with(|| (state.clone(), sight.member));
             if *known != state {
-                let (one, other) = (*whose + 1, sight.member + 1);
+                let one = *whose + 1;
+                let other = sight.member + 1;
                 return Err(format!(
                     "after entry {index} member {one} has {known}, member {other} has {state}"
                 ));
@@ -65,6 +66,7 @@ fn state(sight: &Sight) -> Result<String, String> {
             small.fold(&value);
         }
     }
-    let (at, compacted) = (history.at, history.compacted);
+    let at = history.at;
+    let compacted = history.compacted;
     Ok(format!("history {:08x} to {at} from {compacted}, small state {:016x}", history.hash, small.0))
 }

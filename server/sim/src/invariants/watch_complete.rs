@@ -40,6 +40,7 @@ fn check(scene: &Scene<'_>, watcher: &Watching, stretch: &Stretch) -> Result<(),
         return Ok(());
     }
     let same = stretch.heard.iter().zip(&expected).take_while(|(heard, expected)| heard == expected).count();
-    let (heard, expected) = (stretch.heard.get(same), expected.get(same));
+    let heard = stretch.heard.get(same);
+    let expected = expected.get(same);
     Err(format!("from {from} to {upto}, after {same} events it heard {heard:?} where {expected:?} happened"))
 }

@@ -94,7 +94,9 @@ impl PendingAcquire {
     /// joined the queue, the place would be left behind.
     async fn ask(&self) -> Result<Acquired, Error> {
         let (tell, told) = oneshot::channel();
-        let (here, request, queue) = (self.here.clone(), self.request.clone(), self.queue);
+        let here = self.here.clone();
+        let request = self.request.clone();
+        let queue = self.queue;
         // Without an acquisition id, the caller's Leave may have overtaken this request.
         let keep_place = self.keep_place && request.acquisition_id != 0;
         tokio::spawn(offload::run(Lane::Urgent, async move {

@@ -20,7 +20,8 @@ fn policies(deregister_after_s: i64) -> BTreeMap<String, ServicePolicy> {
 
 fn instance(id: usize, health: Health) -> Instance {
     let endpoints = vec![Endpoint { host: format!("10.0.0.{id}"), port: 5432, ..Endpoint::default() }];
-    let (service, id) = ("db".to_owned(), id.to_string());
+    let service = "db".to_owned();
+    let id = id.to_string();
     let registration =
         Registration { service, id, incarnation: 1, endpoints, remote: true, ..Registration::default() };
     Instance { registration: Some(registration), health: health.into(), ..Instance::default() }
@@ -127,7 +128,8 @@ fn the_latest_result_is_shown_with_the_member_that_had_it() {
         Some(CheckResult { health: health.into(), reason: member.to_string(), latency_us: 250 })
     };
     round(&mut schedule, 0, find);
-    let (now_ms, unix_ms) = (EVERY_MS, 1_000_000);
+    let now_ms = EVERY_MS;
+    let unix_ms = 1_000_000;
     let all = schedule.latest("db", &[], now_ms, unix_ms);
     assert_eq!(all.len(), 30);
     assert!(all.iter().all(|check| check.reason == check.member_id.to_string() && check.latency_us == 250));
@@ -212,7 +214,8 @@ fn heartbeats_go_on_without_results() {
 fn results_that_change_nothing_are_reported_only_as_heartbeats() {
     let mut schedule = schedule(1, 0);
     let alive = HeartbeatResult { outcome: Outcome::Alive.into(), ttl_s: 60, ..HeartbeatResult::default() };
-    let (passing, critical) = (Health::Passing, Health::Critical);
+    let passing = Health::Passing;
+    let critical = Health::Critical;
     let found = [passing, passing, passing, critical, passing, passing, passing];
     let mut reports = Vec::new();
     for (turn, health) in (0..).zip(found) {

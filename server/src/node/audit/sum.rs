@@ -149,7 +149,8 @@ mod tests {
 
     fn operations() -> Vec<Operation> {
         let put = |number: u8| {
-            let (key, value) = (Bytes::from(vec![b'a' + number % 7]), Bytes::from(vec![number]));
+            let key = Bytes::from(vec![b'a' + number % 7]);
+            let value = Bytes::from(vec![number]);
             Operation::Put(PutRequest { key, value, ..PutRequest::default() })
         };
         let delete = |key: &'static [u8]| {
@@ -271,7 +272,8 @@ mod tests {
             let add = Operation::AuthChange(AuthChange { change: Some(Change::UserAdd(add)) });
             replica_after(vec![raise, add], None)
         };
-        let (ann, bob) = (with_user("ann"), with_user("bob"));
+        let ann = with_user("ann");
+        let bob = with_user("bob");
         let last = ann.view.machine().revision();
         let window =
             Window { after: last, upto: last, floor: last, internal_values: false, auth_revision: 2 };

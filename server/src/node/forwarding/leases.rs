@@ -125,7 +125,8 @@ impl RemoteLeases {
         ids: &[LeaseId],
     ) -> Result<Vec<i64>, Unavailable> {
         let ids: Vec<i64> = ids.iter().map(|id| id.0).collect();
-        let (count, mut client) = (ids.len(), self.client(leader, Lane::Forwarding)?);
+        let count = ids.len();
+        let mut client = self.client(leader, Lane::Forwarding)?;
         let request = self.address(leader, RenewRequest { ids }, self.timeout);
         let ttls = answered(client.renew_patiently(request).await)?.ttls;
         let fits = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= 0);

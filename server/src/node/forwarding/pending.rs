@@ -127,7 +127,8 @@ impl PendingProposals {
             let mut table = self.table.lock();
             let number = table.first + table.slots.len() as u64;
             ProposalTrailer::put(self.id(&table, number), &mut proposal);
-            let (proposal, has_run) = (proposal.into(), table.recognised);
+            let proposal = proposal.into();
+            let has_run = table.recognised;
             table.slots.push_back(Some(Slot { proposal, deferrable, has_run, sent: None, tell, held }));
             table.sender.take()
         };
@@ -331,7 +332,8 @@ impl Table {
     }
 
     fn take(&mut self, leader_term: LeaderTerm) -> Vec<Outgoing> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         // A leader with a successor gets no more proposals: it would be impossible to tell which of
         // them it wrote.
         if leader_term < self.led {

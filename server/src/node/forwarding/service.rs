@@ -81,7 +81,8 @@ impl Forwarding for Service {
             (*last, self.parts.consensus.leader_log_end().await.map_err(unanswered)?)
         };
         let (refuse, refused) = mpsc::channel(REFUSALS_MAX);
-        let (parts, batches) = (self.parts.clone(), request.into_inner());
+        let parts = self.parts.clone();
+        let batches = request.into_inner();
         let _link = parts.consensus.link(from);
         let proposing = Proposing { parts, _link, from, turn, number, batches, refuse, refused };
         let first = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
@@ -246,8 +247,10 @@ impl Proposing {
         number: u64,
         held: Held,
     ) -> impl Future<Output = ()> + use<> {
-        let (parts, turn) = (self.parts.clone(), self.turn.clone());
-        let (stream, refuse) = (self.number, self.refuse.clone());
+        let parts = self.parts.clone();
+        let turn = self.turn.clone();
+        let stream = self.number;
+        let refuse = self.refuse.clone();
         async move {
             parts.writer.linger().await;
             let last = turn.lock().await;

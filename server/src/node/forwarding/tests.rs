@@ -55,7 +55,8 @@ fn index(told: &mut oneshot::Receiver<Outcome>) -> Option<Result<u64, Unavailabl
 #[test]
 fn what_gathered_goes_once_in_its_order_and_is_answered_by_number() {
     let pending = pending();
-    let (mut a, mut b) = (add(&pending, b"a"), add(&pending, b"b"));
+    let mut a = add(&pending, b"a");
+    let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
     assert_eq!(names(&batch), ["a", "b"]);
     assert!(sent(&pending, FIRST).is_empty());
@@ -110,7 +111,8 @@ fn a_new_leaders_first_entry_has_what_was_lost_sent_again_and_nothing_else() {
 #[test]
 fn what_a_broken_stream_lost_is_sent_again_to_the_same_leader_and_what_it_brought_is_not() {
     let pending = pending();
-    let (_a, mut b) = (add(&pending, b"a"), add(&pending, b"b"));
+    let _a = add(&pending, b"a");
+    let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
     let doubtful = pending.sent_to(FIRST);
     assert_eq!(doubtful, [batch[0].1, batch[1].1]);
@@ -130,7 +132,8 @@ fn what_a_broken_stream_lost_is_sent_again_to_the_same_leader_and_what_it_brough
 #[test]
 fn a_refusal_is_an_answer_only_when_no_other_leader_could_help() {
     let pending = pending();
-    let (mut a, mut b) = (add(&pending, b"a"), add(&pending, b"b"));
+    let mut a = add(&pending, b"a");
+    let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
     pending.refuse(batch[0].1, FIRST, Refusal::NotLeader);
     pending.refuse(batch[1].1, FIRST, Refusal::Busy);
@@ -160,7 +163,8 @@ fn entries_passed_over_leave_the_outcome_of_what_was_sent_unknown() {
 #[test]
 fn after_the_timeout_it_is_over_sent_or_not() {
     let pending = pending();
-    let (mut a, mut b) = (add(&pending, b"a"), add(&pending, b"b"));
+    let mut a = add(&pending, b"a");
+    let mut b = add(&pending, b"b");
     assert_eq!(names(&sent(&pending, FIRST)), ["a", "b"]);
     pending.refuse(1_000 >> 1, FIRST, Refusal::NotLeader);
     let mut c = add(&pending, b"c");
@@ -179,7 +183,8 @@ fn after_the_timeout_it_is_over_sent_or_not() {
 #[test]
 fn a_repetition_that_was_passed_over_leaves_the_outcome_unknown_if_nobody_was_answered() {
     let pending = pending();
-    let (mut a, mut b) = (add(&pending, b"a"), add(&pending, b"b"));
+    let mut a = add(&pending, b"a");
+    let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
     pending.answer(batch[0].1, reply(5));
     for (_, number) in &batch {

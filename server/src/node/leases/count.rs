@@ -52,7 +52,8 @@ impl SharedLessor {
     /// are followed.
     pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
         let lessor = Mutex::new(Lessor::new(Pace::default()));
-        let (nearer, settled) = (Notify::new(), Notify::new());
+        let nearer = Notify::new();
+        let settled = Notify::new();
         let counting =
             SharedLessor { lessor, stalls: Mutex::default(), view, clock, nearer, settled, meters };
         counting.restored();
@@ -178,7 +179,9 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     let Ok(followed) = begun.await else { return false };
 
     leases.counting.settled.notify_waiters();
-    let (counting, consensus, peers) = (leases.counting.clone(), consensus.clone(), peers.clone());
+    let counting = leases.counting.clone();
+    let consensus = consensus.clone();
+    let peers = peers.clone();
     tokio::spawn(async move { collect_reports(&counting, &consensus, &peers, term, followed).await });
     true
 }

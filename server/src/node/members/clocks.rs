@@ -78,7 +78,8 @@ impl Members {
             return None;
         }
         let mut client = JoiningClient::new(self.following.peers.channel(member, Lane::Forwarding)?);
-        let (asked_ms, asked_unix_ms) = (self.clock.now_ms(), self.clock.unix_ms());
+        let asked_ms = self.clock.now_ms();
+        let asked_unix_ms = self.clock.unix_ms();
         let answer =
             tokio::time::timeout(self.terms.patience, client.describe(DescribeRequest::default())).await;
         let described = answer.ok()?.ok()?.into_inner();

@@ -240,7 +240,9 @@ mod tests {
     }
 
     fn voter(id: u64) -> MemberStatus {
-        let (votes, started, connected) = (true, true, true);
+        let votes = true;
+        let started = true;
+        let connected = true;
         MemberStatus {
             id,
             peer_urls: vec![url(id)],

@@ -60,7 +60,8 @@ impl SnapshotSplitter {
         let applied = snapshot.applied().cloned().unwrap_or_default();
         let applied = internal::Applied::decode(applied).map_err(io::Error::other)?;
         let head = SnapshotHead { vote: Some(vote), applied: Some(applied) };
-        let (records, pairs) = (snapshot.records(), snapshot.meta());
+        let records = snapshot.records();
+        let pairs = snapshot.meta();
         Ok(SnapshotSplitter { records, pairs, next: Next::Head(head), sum: ContentSummary::default() })
     }
 
@@ -97,7 +98,8 @@ impl SnapshotSplitter {
     }
 
     fn some_records(&mut self) -> io::Result<SnapshotRecords> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while bytes < PIECE_BYTES
             && let Some(record) = self.records.next()
         {
@@ -111,7 +113,8 @@ impl SnapshotSplitter {
     }
 
     fn some_pairs(&mut self) -> io::Result<SnapshotPairs> {
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
         while bytes < PIECE_BYTES
             && let Some(pair) = self.pairs.next()
         {

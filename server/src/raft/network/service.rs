@@ -145,7 +145,8 @@ impl Replication for Service {
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<SnapshotReceipt>, Status> {
         let caller = self.peers.caller(request.metadata())?;
-        let (service, pieces) = (self.clone(), request.into_inner());
+        let service = self.clone();
+        let pieces = request.into_inner();
         // Runs in a task of its own, because the caller may disconnect at any time. The task then
         // still cleans up in the background thread, where it may block on the disk.
         let taken = tokio::spawn(async move { service.receive_snapshot(pieces, caller).await });

@@ -75,7 +75,8 @@ fn view(dir: &Path) -> Arc<View> {
 }
 
 fn machine(view: &Arc<View>, log: &Log) -> StateMachine {
-    let (outgoing, meters) = (OutgoingSnapshots::default(), Meters::unread());
+    let outgoing = OutgoingSnapshots::default();
+    let meters = Meters::unread();
     let view = view.clone();
     StateMachine::new(
         SoleVoter::new(MEMBER),
@@ -119,7 +120,8 @@ async fn last(consensus: &Consensus) -> u64 {
 /// Cuts the power when the truncation before a snapshot is queued but not yet written.
 #[tokio::test]
 async fn a_snapshot_waits_until_the_truncation_before_it_is_durable() {
-    let (disk, home) = (FakeDisk::default(), tempfile::tempdir().unwrap());
+    let disk = FakeDisk::default();
+    let home = tempfile::tempdir().unwrap();
     let state = home.path().join("state");
     let snapshot = leaders_snapshot(&home.path().join("leader"));
     let mut log = Log::new(followed_log(&disk, Workers::Hand), SoleVoter::new(MEMBER));
@@ -144,7 +146,8 @@ async fn a_snapshot_waits_until_the_truncation_before_it_is_durable() {
 /// Earlier versions left such a log, because they did not wait for the truncation.
 #[tokio::test]
 async fn a_log_that_contradicts_the_installed_snapshot_is_cut_off() {
-    let (disk, home) = (FakeDisk::default(), tempfile::tempdir().unwrap());
+    let disk = FakeDisk::default();
+    let home = tempfile::tempdir().unwrap();
     let state = home.path().join("state");
     let snapshot = leaders_snapshot(&home.path().join("leader"));
     let log = Log::new(followed_log(&disk, Workers::Caller), SoleVoter::new(MEMBER));

@@ -151,7 +151,9 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
         bytes.iter().flat_map(|byte| (0..8).rev().map(move |place| usize::from(byte >> place & 1)));
     let mut text = Vec::new();
     'symbols: loop {
-        let (mut read, mut code, mut first) = (0, 0, 0);
+        let mut read = 0;
+        let mut code = 0;
+        let mut first = 0;
         for (length, symbols) in CODE {
             while read < length {
                 let Some(bit) = bits.next() else {

@@ -53,7 +53,9 @@ fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
 /// Returns the output for input in pieces of this size, and whether the filter has switched itself
 /// off.
 fn passed(input: &[u8], piece: usize) -> (Vec<u8>, bool) {
-    let (mut mender, mut out, mut aside) = (HeaderRewriter::default(), Vec::new(), false);
+    let mut mender = HeaderRewriter::default();
+    let mut out = Vec::new();
+    let mut aside = false;
     for piece in input.chunks(piece) {
         if aside {
             out.extend_from_slice(piece);
@@ -186,7 +188,8 @@ fn what_is_not_understood_passes_as_it_came() {
 #[test]
 fn a_block_without_end_is_not_kept_without_end() {
     let piece = frame(CONTINUATION, 0, 1, &vec![0x80; FRAME_BYTES_MAX]);
-    let (mut mender, mut out) = (HeaderRewriter::default(), Vec::new());
+    let mut mender = HeaderRewriter::default();
+    let mut out = Vec::new();
     assert!(!mender.pass(&connection(&[frame(HEADERS, 0, 1, &[])]), &mut out));
     let gave_up = (0..10).position(|_| mender.pass(&piece, &mut out)).unwrap();
     assert!(gave_up <= BLOCK_BYTES_MAX / FRAME_BYTES_MAX);

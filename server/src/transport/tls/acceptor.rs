@@ -80,7 +80,8 @@ impl Acceptor {
     /// Reads the files of a port. `hosts` are the names for a self-signed certificate.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
         let pair = pair(tls, data_dir, hosts)?;
-        let (watched, settings) = (files::of(tls, &pair), tls.clone());
+        let watched = files::of(tls, &pair);
+        let settings = tls.clone();
         Ok(Acceptor {
             config: Reloaded::new(watched, Box::new(move || config(&settings, &pair)))?,
             port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
@@ -101,7 +102,8 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let (acceptor, info) = (self.clone(), Arc::new(ConnectionInfo::new(address)));
+        let acceptor = self.clone();
+        let info = Arc::new(ConnectionInfo::new(address));
         let known = info.clone();
         let opening = Box::pin(async move {
             let opened = acceptor.open(socket, &info, schemes).await;
@@ -208,7 +210,8 @@ fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
-    let (chain, key) = (files::chain(&pair.certificate)?, files::key(&pair.key)?);
+    let chain = files::chain(&pair.certificate)?;
+    let key = files::key(&pair.key)?;
     let mut config =
         builder.with_single_cert(chain, key).map_err(|error| files::refused_pair(pair, &error))?;
     // Clients that offer no protocol, or only HTTP/1.1, are served too: the first bytes decide.

@@ -28,7 +28,8 @@ impl Connector {
             Some(pair) => pair.clone(),
             None => pair(tls, data_dir, hosts)?,
         };
-        let (watched, settings) = (files::of(tls, &own), tls.clone());
+        let watched = files::of(tls, &own);
+        let settings = tls.clone();
         Ok(Connector { config: Reloaded::new(watched, Box::new(move || config(&settings, &own)))? })
     }
 
@@ -56,7 +57,8 @@ fn config(tls: &Tls, own: &KeyPair) -> Result<ClientConfig, Error> {
         Some(authorities) => builder.with_root_certificates(authorities),
         None => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
     };
-    let (chain, key) = (files::chain(&own.certificate)?, files::key(&own.key)?);
+    let chain = files::chain(&own.certificate)?;
+    let key = files::key(&own.key)?;
     let mut config =
         builder.with_client_auth_cert(chain, key).map_err(|error| files::refused_pair(own, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec()];

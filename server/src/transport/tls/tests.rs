@@ -91,8 +91,8 @@ async fn one_address_serves_callers_with_and_without_tls() {
 #[tokio::test]
 async fn callers_need_a_certificate_of_the_authority() {
     let folder = TempDir::new().unwrap();
-    let (authority, stranger) =
-        (Authority::new(folder.path(), "ca"), Authority::new(folder.path(), "stranger"));
+    let authority = Authority::new(folder.path(), "ca");
+    let stranger = Authority::new(folder.path(), "stranger");
     let acceptor =
         acceptor(&settings(pair(&authority, "member", 1), Trust::Authorities(authority.file.clone())));
     let known = connector(pair(&authority, "caller", 2), &authority);
@@ -122,7 +122,8 @@ async fn only_allowed_names_may_call() {
     let tls = settings(pair(&authority, "member", 1), Trust::Authorities(authority.file.clone()));
     let by_hostname = Tls { allowed_hostnames: vec!["a".into(), "b".into()], ..tls.clone() };
     let by_common_name = Tls { allowed_names: vec!["b".into()], ..tls };
-    let (b, c) = (pair(&authority, "b", 2), pair(&authority, "c", 3));
+    let b = pair(&authority, "b", 2);
+    let c = pair(&authority, "c", 3);
     for tls in [by_hostname, by_common_name] {
         let acceptor = acceptor(&tls);
         assert!(call(&acceptor, &connector(b.clone(), &authority)).await.is_ok());
@@ -208,7 +209,8 @@ async fn self_signed_certificates_are_kept_and_renewed() {
 fn unusable_files_are_explained() {
     let folder = TempDir::new().unwrap();
     let authority = Authority::new(folder.path(), "ca");
-    let (one, other) = (pair(&authority, "a", 1), pair(&authority, "b", 2));
+    let one = pair(&authority, "a", 1);
+    let other = pair(&authority, "b", 2);
     let refused = |pair: KeyPair| {
         Acceptor::new(&settings(pair, Trust::Anyone), folder.path(), &[]).err().unwrap().to_string()
     };

@@ -158,7 +158,8 @@ impl Auth {
     /// Grants a permission. One for the same interval is replaced, even if it allowed more.
     fn grant_permission(&mut self, grant: &AuthRoleGrantPermissionRequest) -> Changed {
         let permission = grant.perm.as_ref().ok_or(AuthRefusal::PermissionNotGiven)?;
-        let (key, range_end) = (&permission.key, &permission.range_end);
+        let key = &permission.key;
+        let range_end = &permission.range_end;
         let is_empty = !range_end.is_empty() && *range_end != [0][..] && range_end <= key;
         if key.is_empty() || is_empty {
             return Err(AuthRefusal::InvalidManagement);

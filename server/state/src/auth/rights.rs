@@ -15,7 +15,8 @@ impl Rights {
     /// Unites the permissions. One with an empty key or an empty interval grants nothing. Earlier
     /// versions of etcd could store such permissions.
     pub fn of(permissions: impl Iterator<Item = Permission>) -> Rights {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for permission in permissions {
             let Some(span) = Span::of(&permission.key, &permission.range_end) else { continue };
             let (reads, writes) = allows(permission.perm_type);

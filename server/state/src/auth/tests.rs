@@ -49,7 +49,8 @@ fn put(key: &str) -> Operation {
 }
 
 fn delete(key: &str, range_end: &str) -> Operation {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     Operation::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
@@ -62,7 +63,8 @@ fn give(user: &str, role: &str) -> Change {
 }
 
 fn permission(perm_type: Type, key: &str, range_end: &str) -> Permission {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     Permission { perm_type: perm_type.into(), key, range_end }
 }
 
@@ -305,25 +307,15 @@ fn lies_in(key: &str, start: &str, end: &str) -> bool {
 }
 
 fn operation(depth: u32) -> BoxedStrategy<RequestOp> {
-    let (get, set, remove) = (
-        (key(), range_end()).prop_map(|(key, end)| {
-            Request::RequestRange(RangeRequest {
-                key: key.into(),
-                range_end: end.into(),
-                ..Default::default()
-            })
-        }),
-        (key(), any::<bool>()).prop_map(|(key, prev_kv)| {
-            Request::RequestPut(PutRequest { key: key.into(), prev_kv, ..Default::default() })
-        }),
-        (key(), range_end(), any::<bool>()).prop_map(|(key, end, prev_kv)| {
-            Request::RequestDeleteRange(DeleteRangeRequest {
-                key: key.into(),
-                range_end: end.into(),
-                prev_kv,
-            })
-        }),
-    );
+    let get = (key(), range_end()).prop_map(|(key, end)| {
+        Request::RequestRange(RangeRequest { key: key.into(), range_end: end.into(), ..Default::default() })
+    });
+    let set = (key(), any::<bool>()).prop_map(|(key, prev_kv)| {
+        Request::RequestPut(PutRequest { key: key.into(), prev_kv, ..Default::default() })
+    });
+    let remove = (key(), range_end(), any::<bool>()).prop_map(|(key, end, prev_kv)| {
+        Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv })
+    });
     let simple = prop_oneof![get, set, remove].prop_map(|request| RequestOp { request: Some(request) });
     if depth == 0 {
         return simple.boxed();

@@ -110,7 +110,8 @@ impl Watchers {
     /// Creates a watcher on an open stream. Pull the stream afterwards, because the request may
     /// start in the past.
     pub fn create(&mut self, id: StreamId, spec: &WatchSpec) -> Result<Created, CreateError> {
-        let (most, used) = (self.limits.watchers, self.watchers.len());
+        let most = self.limits.watchers;
+        let used = self.watchers.len();
         let stream = self.stream(id).expect("the caller opened this stream and has not closed it");
         if spec.start.0 < 0 {
             return Err(CreateError::NegativeStart);
@@ -156,7 +157,8 @@ impl Watchers {
             fragment: spec.fragment,
             progress_notify: spec.progress_notify,
         };
-        let (index, current) = (&mut self.index, self.current);
+        let index = &mut self.index;
+        let current = self.current;
         self.watchers.insert_with(|slot| {
             let (group, seat) = index.add(&spec.interval, slot);
             Watcher {

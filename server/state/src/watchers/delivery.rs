@@ -131,7 +131,8 @@ pub(super) struct Batch {
 
 impl Batch {
     pub fn new(limits: &Limits) -> Batch {
-        let (revisions_max, bytes_max) = (limits.batch_revisions, limits.batch_bytes);
+        let revisions_max = limits.batch_revisions;
+        let bytes_max = limits.batch_bytes;
         Batch { pieces: Vec::new(), bytes: 0, revisions_max, bytes_max }
     }
 

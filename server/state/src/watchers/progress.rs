@@ -15,7 +15,8 @@ impl Watchers {
     /// or starts in the future, or if there are no watchers; the client asks again. Watchers ended
     /// by a compaction do not count.
     pub fn progress_request(&mut self, id: StreamId) -> bool {
-        let (current, ring_first) = (self.current, self.ring.first());
+        let current = self.current;
+        let ring_first = self.ring.first();
         let Some(stream) = self.streams.get_mut(id.slot).filter(|stream| stream.id == id) else {
             return false;
         };
@@ -48,7 +49,8 @@ impl Watchers {
     /// Marks the watchers that asked for regular progress and received nothing since the last tick.
     /// Returns true if there are any, so that the stream must be pulled.
     pub fn tick_progress(&mut self, id: StreamId) -> bool {
-        let (current, ring_first) = (self.current, self.ring.first());
+        let current = self.current;
+        let ring_first = self.ring.first();
         let Some(stream) = self.streams.get_mut(id.slot).filter(|stream| stream.id == id) else {
             return false;
         };

@@ -208,7 +208,9 @@ impl Watchers {
         let watcher = self.watchers.get_mut(slot).expect("it has its turn");
         watcher.state = State::Ended;
         let compact_revision = self.compacted.max(watcher.cursor);
-        let (watch_id, group, seat) = (watcher.id, watcher.group, watcher.seat);
+        let watch_id = watcher.id;
+        let group = watcher.group;
+        let seat = watcher.seat;
         self.leave_index(group, seat);
         Pull::Canceled { watch_id, compact_revision }
     }

@@ -87,7 +87,8 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 
 #[test]
 fn only_the_servers_own_history_is_given_up() {
-    let (mut swept, mut unswept) = (Member::new(), Member::new());
+    let mut swept = Member::new();
+    let mut unswept = Member::new();
     for member in [&mut swept, &mut unswept] {
         member.put("a", "1");
         member.put(LOCK, "held by one");

@@ -353,7 +353,8 @@ fn said(lasting: &[(i64, u64)]) -> Vec<(LeaseId, Millis)> {
 
 /// Processes other members' records, two leases at a time.
 fn recall(lessor: &mut Lessor, term: u64, others: Vec<Vec<(LeaseId, Millis)>>, majority: usize, now: u64) {
-    let (said, mut after) = (QuorumReport { others, majority }, None);
+    let said = QuorumReport { others, majority };
+    let mut after = None;
     loop {
         after = lessor.apply_report(term, &said, after, 2, Millis(now));
         if after.is_none() {

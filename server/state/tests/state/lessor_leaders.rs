@@ -63,7 +63,8 @@ impl Cluster {
     fn lead(&mut self, member: usize, extension_ms: u64) {
         self.term += 1;
         self.leader = Some(member);
-        let (term, now) = (self.term, self.clock(member));
+        let term = self.term;
+        let now = self.clock(member);
         let leases = self.lease.iter().map(|lease| (LEASE, lease));
         self.members[member].promote(term, self.index, now, leases, extension_ms);
         // One other member completes the majority of three. If members are killed, both others
@@ -153,8 +154,10 @@ type Reign = (u64, u64);
 fn abandoned(ttl_s: i64, left_ms: u64, first_ms: u64, reigns: &[Reign], killed: bool) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster { killed, ..Cluster::with_lease_of(ttl_s) };
     let mut reigns = reigns.iter().copied().zip((0..3).cycle().skip(1));
-    let (mut until, mut next) = (first_ms, reigns.next());
-    let (mut began, mut renewed) = (0, 0);
+    let mut until = first_ms;
+    let mut next = reigns.next();
+    let mut began = 0;
+    let mut renewed = 0;
     while cluster.lease.is_some() {
         cluster.now += TICK_MS;
         if let Some(((lasts, pause), member)) = next {

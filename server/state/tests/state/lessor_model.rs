@@ -236,7 +236,10 @@ impl Cluster {
 
     fn ask(&mut self, lease: LeaseId) {
         self.number += 1;
-        let (number, asked, leader, term) = (self.number, self.now, self.leader, self.term);
+        let number = self.number;
+        let asked = self.now;
+        let leader = self.leader;
+        let term = self.term;
         let clock = self.clock();
         self.lessor().renewal_announced([lease], clock);
         let told = BTreeSet::from([leader]);
@@ -302,7 +305,9 @@ impl Cluster {
             Step::ProposeCheckpoints => {
                 let clock = self.clock();
                 for it in self.lessor().checkpoints_due(clock, 10) {
-                    let (id, epoch, remaining_s) = (it.id, it.epoch, it.remaining_s);
+                    let id = it.id;
+                    let epoch = it.epoch;
+                    let remaining_s = it.remaining_s;
                     self.in_flight.push(Proposal::Checkpoint { term: self.term, id, epoch, remaining_s });
                 }
             }
@@ -359,7 +364,8 @@ impl Cluster {
             Step::Recall(member) => self.recall(member),
             Step::Recalled => {
                 if !self.answers.is_empty() {
-                    let (term, clock) = (self.term, self.clock());
+                    let term = self.term;
+                    let clock = self.clock();
                     let others = self.answers.values().cloned().collect();
                     let said = QuorumReport { others, majority: MEMBERS / 2 + 1 };
                     self.lessor().apply_report(term, &said, None, 10, clock);
@@ -490,7 +496,8 @@ impl Cluster {
         if !late {
             self.catch_up(to);
         }
-        let (clock, followed) = (self.clock(), self.members[to].followed);
+        let clock = self.clock();
+        let followed = self.members[to].followed;
         let leases = self.remembered.iter().map(|(id, lease)| (*id, lease));
         self.members[to].lessor.promote(self.term, followed, clock, leases, 1_000);
         self.catch_up(to);
@@ -500,7 +507,8 @@ impl Cluster {
     fn settle(&mut self) {
         for _ in 0..3 {
             self.now += 60_000;
-            let (clock, ids) = (self.clock(), self.remembered.keys().copied().collect::<Vec<_>>());
+            let clock = self.clock();
+            let ids = self.remembered.keys().copied().collect::<Vec<_>>();
             self.lessor().expiry_failed(ids, clock);
             self.propose_expired(100);
             while let Some(proposal) = self.take(0) {
@@ -541,7 +549,8 @@ fn run_naive(steps: Vec<Step>) {
         match step {
             Step::WaitMs(ms) => now += ms,
             Step::Grant(id, ttl_s) => {
-                let (id, ttl_ms) = (LeaseId(id), ttl_s as u64 * 1_000);
+                let id = LeaseId(id);
+                let ttl_ms = ttl_s as u64 * 1_000;
                 let deadline = now + ttl_ms;
                 lessor.follow(&Effect::LeaseGranted { id, ttl_s, epoch: 1 }, Millis(now));
                 naive.leases.insert(id, NaiveLease { ttl_ms, deadline, due: Some(deadline), leaving: false });

@@ -85,7 +85,8 @@ async fn a_token_is_good_at_a_member_that_came_later() {
 async fn an_old_token_is_refused_by_every_kind_of_method() {
     let server = started(&[]);
     set_up(&server).await;
-    let (old, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let old = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     old.change(Change::Password("root", "new")).await;
     let login = AuthenticateRequest { name: "root".into(), password: "new".into() };
     let token = AuthClient::new(old.channel.clone()).authenticate(login).await.unwrap().into_inner().token;
@@ -145,7 +146,8 @@ async fn a_permission_for_one_key_shows_no_other() {
 async fn the_keys_of_a_lease_are_told_only_to_who_may_read_them_all() {
     let server = started(&[]);
     set_up(&server).await;
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     attach(&root, 7, 600, "/app/a").await;
     let ask = || {
         let mut leases = LeaseClient::new(app.channel.clone());

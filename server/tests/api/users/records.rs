@@ -17,7 +17,8 @@ async fn the_user_who_changed_a_key_is_known() {
     let mut server = started(&[]);
     User::nobody(&server).await.put("/app/early").await.unwrap();
     set_up(&server).await;
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     for key in ["/app/a", "/app/b", "/app/c"] {
         app.put(key).await.unwrap();
     }
@@ -63,7 +64,8 @@ async fn refusals_in_open_streams_are_logged() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let server = started(&["--audit-log", file.path().to_str().unwrap()]);
     set_up(&server).await;
-    let (root, app) = (User::login(&server, "root").await, User::login(&server, "app").await);
+    let root = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
     let (requests, mut stream) = watching(&app).await;
     requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut stream).await.created);

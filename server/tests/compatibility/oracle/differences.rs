@@ -106,7 +106,9 @@ fn differing(ours: &str, theirs: &str) -> Vec<String> {
             };
         }
     }
-    let (mut i, mut j, mut lines) = (0, 0, Vec::new());
+    let mut i = 0;
+    let mut j = 0;
+    let mut lines = Vec::new();
     while i < ours.len() || j < theirs.len() {
         if i < ours.len() && j < theirs.len() && ours[i] == theirs[j] {
             (i, j) = (i + 1, j + 1);

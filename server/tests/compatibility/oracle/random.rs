@@ -119,7 +119,8 @@ impl Conversation {
     /// Compares the events received by the watchers that were opened at the start.
     fn lived(&mut self) -> Option<String> {
         // A last put and a last deletion give each watcher a last event to wait for.
-        let (key, range_end) = (Bytes::from_static(b"b"), Bytes::new());
+        let key = Bytes::from_static(b"b");
+        let range_end = Bytes::new();
         let put = PutRequest { key: key.clone(), ..Default::default() };
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
         let ended = self.ask(&Operation::Put(put)).or_else(|| self.ask(&Operation::DeleteRange(delete)));
@@ -166,7 +167,8 @@ impl Conversation {
         request: &dyn std::fmt::Debug,
         ask: impl Fn(&mut dyn Peer) -> String,
     ) -> Option<String> {
-        let (ours, theirs) = (ask(&mut self.core), ask(&mut self.server));
+        let ours = ask(&mut self.core);
+        let theirs = ask(&mut self.server);
         (ours != theirs).then(|| format!("{what}, {request:?}\n- {ours}\n+ {theirs}"))
     }
 }

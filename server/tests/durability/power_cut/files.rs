@@ -119,7 +119,8 @@ impl RecordedFiles {
         }
         self.put(&self.root.clone());
         self.open.clear();
-        let (names, allocated) = (std::mem::take(&mut self.names), std::mem::take(&mut self.allocated));
+        let names = std::mem::take(&mut self.names);
+        let allocated = std::mem::take(&mut self.allocated);
         for path in self.disk.paths().into_iter().filter(|path| !self.directories.contains(path)) {
             let now = fs::metadata(&path).unwrap().ino();
             let length = names.get(&path).and_then(|before| allocated.get(before));
@@ -139,7 +140,8 @@ impl RecordedFiles {
                 fs::create_dir(to).unwrap();
                 continue;
             }
-            let (file, contents) = (File::create(to).unwrap(), self.disk.contents(&path));
+            let file = File::create(to).unwrap();
+            let contents = self.disk.contents(&path);
             let allocated = self.names.get(&path).and_then(|inode| self.allocated.get(inode));
             file.set_len(allocated.copied().unwrap_or(0).max(contents.len() as u64)).unwrap();
             for (page, bytes) in contents.chunks(PAGE).enumerate() {
@@ -153,7 +155,8 @@ impl RecordedFiles {
     /// Returns the paths at which the real files differ from the recorded ones.
     pub fn differences(&self) -> Vec<PathBuf> {
         let differs = |path: &&PathBuf| {
-            let (real, recorded) = (fs::read(path).unwrap_or_default(), self.disk.contents(path));
+            let real = fs::read(path).unwrap_or_default();
+            let recorded = self.disk.contents(path);
             !real.starts_with(&recorded) || real[recorded.len()..].iter().any(|byte| *byte != 0)
         };
         self.names.keys().filter(differs).cloned().collect()
@@ -193,7 +196,8 @@ impl RecordedFiles {
 
     /// Updates the names in a directory to match `entries`.
     fn arrange(&mut self, directory: &Path, entries: Vec<Entry>) {
-        let (mut found, before) = (BTreeSet::new(), self.disk.paths());
+        let mut found = BTreeSet::new();
+        let before = self.disk.paths();
         for Entry { inode, is_directory, name } in entries {
             let path = directory.join(name);
             found.insert(path.clone());

@@ -154,7 +154,8 @@ fn search(mut steps: Vec<Step>) -> Found {
     let mut taken = Taken(vec![0; steps.len().div_ceil(64)]);
     let mut tried: HashSet<(Taken, Value)> = HashSet::new();
     let mut way: Vec<usize> = Vec::new();
-    let (mut done, mut best) = (0, 0);
+    let mut done = 0;
+    let mut best = 0;
     let mut forks = vec![Fork { choices: choices(&steps, &taken), next: 0, value: 0 }];
     loop {
         if done == asked {

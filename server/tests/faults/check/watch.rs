@@ -15,7 +15,8 @@ pub fn check(recording: &Recording, chronicle: &Chronicle) -> Vec<Finding> {
         let told: Vec<Told> = chronicle.changes().iter().filter_map(|change| part(watch, change)).collect();
         for piece in &watch.pieces {
             if let Err(what) = follow(piece, &told, chronicle) {
-                let (name, member) = (&watch.name, piece.member);
+                let name = &watch.name;
+                let member = piece.member;
                 findings.push(Finding {
                     law: Law::Watch,
                     what: format!("{name} from {} at member {member}: {what}", piece.from),

@@ -37,7 +37,8 @@ impl Authority {
         let certificate = parameters.signed_by(&key, &self.issuer).unwrap();
         let stem = self.file.with_extension("");
         let named = |kind| PathBuf::from(format!("{}-{host}-{serial}.{kind}", stem.display()));
-        let (certificate_file, key_file) = (named("crt"), named("key"));
+        let certificate_file = named("crt");
+        let key_file = named("key");
         fs::write(&certificate_file, certificate.pem()).unwrap();
         fs::write(&key_file, key.serialize_pem()).unwrap();
         (certificate_file, key_file)

@@ -164,7 +164,8 @@ fn key(name: &str) -> Vec<u8> {
 }
 
 fn compare(name: &str, target: CompareTarget, operand: TargetUnion) -> Compare {
-    let (result, target) = (CompareResult::Equal.into(), target.into());
+    let result = CompareResult::Equal.into();
+    let target = target.into();
     Compare { result, target, key: key(name).into(), target_union: Some(operand), ..Compare::default() }
 }
 

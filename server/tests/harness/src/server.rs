@@ -62,7 +62,8 @@ impl Launch {
 
     /// Describes a one-member cluster in `home`, on free ports.
     pub fn alone(program: PathBuf, home: &Path) -> Launch {
-        let (client_port, peer_port) = (free_port(), free_port());
+        let client_port = free_port();
+        let peer_port = free_port();
         Launch {
             program,
             data_dir: home.join("data"),

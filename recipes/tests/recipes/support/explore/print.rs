@@ -35,8 +35,10 @@ pub struct Portrait {
 
 impl Print {
     pub fn of(bytes: &[u8]) -> Print {
-        let (mut hasher, mut revisions) = (DefaultHasher::new(), Vec::new());
-        let (mut plain, mut at) = (0, 0);
+        let mut hasher = DefaultHasher::new();
+        let mut revisions = Vec::new();
+        let mut plain = 0;
+        let mut at = 0;
         while at < bytes.len() {
             let Some((revision, len)) = revision_at(&bytes[at..]) else {
                 at += 1;

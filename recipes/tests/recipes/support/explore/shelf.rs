@@ -228,7 +228,8 @@ impl Shelf {
 
     fn within(&self, key: &[u8], range_end: &[u8]) -> impl Iterator<Item = &KeyValue> {
         let from = self.keys.range(key.to_vec()..).map(|(_, kept)| &kept.kv);
-        let (key, range_end) = (key.to_vec(), range_end.to_vec());
+        let key = key.to_vec();
+        let range_end = range_end.to_vec();
         from.take_while(move |kv| is_in(&kv.key, &key, &range_end))
     }
 

@@ -26,7 +26,8 @@ impl Story {
 
     /// Returns the events, the first one first.
     pub fn deeds(&self) -> Vec<Deed> {
-        let (mut deeds, mut at) = (Vec::new(), self);
+        let mut deeds = Vec::new();
+        let mut at = self;
         while let Story(Some(last)) = at {
             deeds.push(last.0.clone());
             at = &last.1;

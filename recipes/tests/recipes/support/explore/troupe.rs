@@ -53,7 +53,9 @@ impl Troupe {
         if let Some(same) = self.known.get(&print) {
             return same.clone();
         }
-        let (asks, knows, achieved) = (Print::of(&asked), Print::of(knows), Print::of(achieved));
+        let asks = Print::of(&asked);
+        let knows = Print::of(knows);
+        let achieved = Print::of(achieved);
         let client = Rc::new(Client { number, told, stands, asks, knows, achieved });
         self.known.insert(print, client.clone());
         client

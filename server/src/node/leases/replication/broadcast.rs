@@ -236,7 +236,8 @@ impl Broadcaster {
             && self.voters.contains(&voter.member)
             && round.told.insert(voter.member)
         {
-            let (renewed, round) = (round.renewed.clone(), self.rounds);
+            let renewed = round.renewed.clone();
+            let round = self.rounds;
             self.send_to(voter, renewed, Some(round));
             return None;
         }

@@ -44,7 +44,8 @@ pub async fn collect_reports(
         asked.map(|voter| ask_until_answered(counting, peers, *voter, term, followed)).collect();
     let mut leadership = consensus.leadership();
     let mut patience = pin!(tokio::time::sleep(peers.answer_timeout()));
-    let (mut answers, mut late) = (Vec::new(), false);
+    let mut answers = Vec::new();
+    let mut late = false;
     while !late || answers.len() + 1 < majority {
         tokio::select! {
             biased;

@@ -26,7 +26,8 @@ fn writes(branch: &[RequestOp]) -> Result<Writes, Refusal> {
     }
     for request in requests() {
         let Request::RequestTxn(nested) = request else { continue };
-        let (then, otherwise) = (writes(&nested.success)?, writes(&nested.failure)?);
+        let then = writes(&nested.success)?;
+        let otherwise = writes(&nested.failure)?;
         let alternatives = [&then.0[..], &otherwise.0[..]].concat();
         if alternatives.iter().any(|key| puts.contains(key) || covered(&deletes, key)) {
             return Err(Refusal::DuplicateKey);

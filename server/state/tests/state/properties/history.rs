@@ -25,7 +25,8 @@ struct Both {
 
 impl Both {
     fn new() -> Both {
-        let (machine, memory) = (Machine::new(300), Memory::default());
+        let machine = Machine::new(300);
+        let memory = Memory::default();
         Both { machine, memory, naive: Naive::default(), index: 0 }
     }
 

@@ -16,8 +16,10 @@ fn said(error: Error) -> String {
 
 #[tokio::test]
 async fn a_lock_goes_from_one_to_the_next() -> Result<(), Error> {
-    let (mut first, mut second) = (connect().await?, connect().await?);
-    let (one, two) = (lease(&mut first).await?, lease(&mut second).await?);
+    let mut first = connect().await?;
+    let mut second = connect().await?;
+    let one = lease(&mut first).await?;
+    let two = lease(&mut second).await?;
     let held = first.lock("recipes/lock", Some(LockOptions::new().with_lease(one))).await?;
     assert_eq!(held.key(), format!("recipes/lock/{one:x}").as_bytes());
     let mut waiting = tokio::spawn(async move {
@@ -42,8 +44,11 @@ async fn a_lock_on_a_lease_that_is_not_there_is_refused() -> Result<(), Error> {
 
 #[tokio::test]
 async fn leaders_are_observed_in_their_order() -> Result<(), Error> {
-    let (mut first, mut second, mut observer) = (connect().await?, connect().await?, connect().await?);
-    let (one, two) = (lease(&mut first).await?, lease(&mut second).await?);
+    let mut first = connect().await?;
+    let mut second = connect().await?;
+    let mut observer = connect().await?;
+    let one = lease(&mut first).await?;
+    let two = lease(&mut second).await?;
     let mut seen = observer.observe("recipes/election").await?;
     let elected = first.campaign("recipes/election", "first", one).await?;
     let leader = elected.leader().unwrap().clone();
