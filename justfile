@@ -9,7 +9,7 @@ default:
 check: static test
 
 # Runs the checks other than tests.
-static: format lint documents licences spelling
+static: format lint scripts documents licences spelling
 
 # Checks one crate: format, lints, its unit tests and the workspace's own rules.
 quick crate="tenured": format
@@ -29,6 +29,10 @@ format:
 # Runs clippy with warnings as errors.
 lint:
     cargo clippy --workspace --all-targets --locked -- -D warnings
+
+# Lints shell and Python scripts (`.ci/checkers.sh` installs the linters).
+scripts:
+    .ci/lint-scripts.sh
 
 # Runs all tests that are not ignored, after fetching the etcd programs that some compare with.
 test: peers

@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# Runs shellcheck on all shell scripts, ruff on all Python files, and mypy on those that are not
+# tests. Skips the files in unlinted.txt. checkers.sh installs the tools.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+shell=()
+python=()
+while IFS= read -r file; do
+  [ -f "$file" ] || continue
+  IFS= read -r -n 80 first_line < "$file" || true
+
+  if [[ $file == *.py || $first_line == '#!'*python* ]]; then
+    python+=("$file")
+  elif [[ $file == *.sh || $first_line =~ ^#!.*[/\ ](ba)?sh($|\ ) ]]; then
+    shell+=("$file")
+  fi
+done < <(git ls-files --cached --others --exclude-standard | grep -vxFf .ci/unlinted.txt)
+
+shellcheck "${shell[@]}"
+
+for file in "${python[@]}"; do
+  # languages.sh checks these as packages, with their dependencies installed.
+  case $file in clients/python/* | clients/conformance/*) continue ;; esac
+
+  ruff check --quiet --config clients/python/pyproject.toml "$file"
+  ruff format --quiet --diff --config clients/python/pyproject.toml "$file"
+  if [[ $file != */tests/* ]]; then mypy --strict --no-error-summary "$file"; fi
+done
