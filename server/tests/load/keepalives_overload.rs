@@ -18,7 +18,8 @@ use tenure_harness::Cluster;
 use tenure_harness::http::Request;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use tenure_proto::tenure::v1::BeatRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,7 +29,8 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-const TTL: i64 = 15;
+/// Longer than [`BOUND`], for which the test may freeze the quorum. No lease can be renewed meanwhile.
+const TTL: i64 = 300;
 const LEASES: usize = 12;
 /// Number of concurrent writes. A member admits 16,384.
 const WRITERS: usize = 18_000;
@@ -72,43 +74,46 @@ struct Keepers {
 }
 
 impl Keepers {
-    async fn keep(self: Arc<Self>, endpoint: String, way: Way) -> BTreeMap<(Way, Answer), usize> {
+    async fn keep(self: Arc<Self>, endpoint: String, protocol: Way) -> BTreeMap<(Way, Answer), usize> {
         let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect_lazy();
         let mut tally = BTreeMap::new();
         let mut stream = None;
+
         for lease in (0..LEASES).cycle() {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
+
             let id = self.leases[lease];
-            let asked = Instant::now();
-            let told = async {
-                match way {
+            let sent_at = Instant::now();
+            let renewal = async {
+                match protocol {
                     Way::Stream => on_one_stream(&channel, &mut stream, id).await,
                     Way::Beat => beat(&channel, id).await,
                     Way::Gateway => over_http(&endpoint, id).await,
                 }
             };
-            let answer = match tokio::time::timeout(PATIENCE, told).await {
-                Ok(Ok(ttl)) => self.judge(lease, asked, ttl),
-                Ok(Err(answer)) => answer,
+            let outcome = match tokio::time::timeout(PATIENCE, renewal).await {
+                Ok(Ok(ttl)) => self.judge(lease, sent_at, ttl),
+                Ok(Err(outcome)) => outcome,
                 Err(_) => Answer::Silence,
             };
-            if !matches!(answer, Answer::Ttl(_)) {
+
+            if !matches!(outcome, Answer::Ttl(_)) {
                 stream = None;
             }
-            *tally.entry((way, answer)).or_default() += 1;
+            *tally.entry((protocol, outcome)).or_default() += 1;
             tokio::time::sleep(PAUSE).await;
         }
         tally
     }
 
-    fn judge(&self, lease: usize, asked: Instant, ttl: i64) -> Answer {
-        let until = &mut self.until.lock()[lease];
+    fn judge(&self, lease: usize, sent_at: Instant, ttl: i64) -> Answer {
+        let deadline = &mut self.until.lock()[lease];
         if ttl > 0 {
-            *until = (*until).max(asked + Duration::from_secs(ttl.unsigned_abs()));
+            *deadline = (*deadline).max(sent_at + Duration::from_secs(ttl.unsigned_abs()));
             self.renewed.fetch_add(1, Ordering::Relaxed);
-        } else if Instant::now() < *until {
+        } else if Instant::now() < *deadline {
             return Answer::Early;
         }
         Answer::Ttl(ttl)
@@ -116,45 +121,46 @@ impl Keepers {
 
     /// Waits for further renewals by any caller.
     async fn go_on(&self, renewals: usize) {
-        at_least(&self.renewed, renewals, "renewals go on").await;
+        at_least(&self.renewed, renewals, "renewals continue").await;
     }
 }
 
 /// Waits until the counter has grown by `more`.
-async fn at_least(counter: &AtomicUsize, more: usize, what: &str) {
+async fn at_least(counter: &AtomicUsize, more: usize, condition: &str) {
     let goal = counter.load(Ordering::Relaxed) + more;
     let waiting = async {
         while counter.load(Ordering::Relaxed) < goal {
             tokio::time::sleep(PAUSE).await;
         }
     };
-    tokio::time::timeout(BOUND, waiting).await.expect(what);
+    tokio::time::timeout(BOUND, waiting).await.expect(condition);
 }
 
-type Stream = (tokio::sync::mpsc::Sender<LeaseKeepAliveRequest>, tonic::Streaming<LeaseKeepAliveAnswer>);
-type LeaseKeepAliveAnswer = tenure_proto::etcdserverpb::LeaseKeepAliveResponse;
+type Stream = (tokio::sync::mpsc::Sender<LeaseKeepAliveRequest>, tonic::Streaming<LeaseKeepAliveResponse>);
 
 /// Sends a keepalive on a stream that stays open for the next ones.
 async fn on_one_stream(channel: &Channel, stream: &mut Option<Stream>, id: i64) -> Result<i64, Answer> {
-    let question = LeaseKeepAliveRequest { id };
+    let request = LeaseKeepAliveRequest { id };
     if stream.is_none() {
-        let (sender, questions) = tokio::sync::mpsc::channel(1);
-        sender.send(question).await.map_err(|_| Answer::Silence)?;
-        let questions = tokio_stream::wrappers::ReceiverStream::new(questions);
-        let answers = LeaseClient::new(channel.clone()).lease_keep_alive(questions).await.map_err(refusal)?;
-        *stream = Some((sender, answers.into_inner()));
+        let (sender, requests) = tokio::sync::mpsc::channel(1);
+        sender.send(request).await.map_err(|_| Answer::Silence)?;
+        let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
+        let responses =
+            LeaseClient::new(channel.clone()).lease_keep_alive(requests).await.map_err(refusal)?;
+        *stream = Some((sender, responses.into_inner()));
     } else if let Some((sender, _)) = stream {
-        sender.send(question).await.map_err(|_| Answer::Silence)?;
+        sender.send(request).await.map_err(|_| Answer::Silence)?;
     }
-    let (_, answers) = stream.as_mut().expect("it was opened");
-    Ok(answers.message().await.map_err(refusal)?.ok_or(Answer::Silence)?.ttl)
+
+    let (_, responses) = stream.as_mut().expect("it was opened");
+    Ok(responses.message().await.map_err(refusal)?.ok_or(Answer::Silence)?.ttl)
 }
 
 async fn beat(channel: &Channel, id: i64) -> Result<i64, Answer> {
-    let told = SessionsClient::new(channel.clone())
+    let response = SessionsClient::new(channel.clone())
         .beat(BeatRequest { sessions: vec![id], ..Default::default() })
         .await;
-    Ok(told.map_err(refusal)?.into_inner().beats[0].ttl)
+    Ok(response.map_err(refusal)?.into_inner().beats[0].ttl)
 }
 
 /// Sends a keepalive as Patroni does: one request, after whose response the stream ends.
@@ -162,22 +168,24 @@ async fn over_http(endpoint: &str, id: i64) -> Result<i64, Answer> {
     let body = format!(r#"{{"ID":"{id}"}}"#);
     let headers = "Content-Type: application/json\r\n";
     let request = Request { headers, ..Request::post("/v3/lease/keepalive", &body) }.to_string();
-    let asked = async {
+
+    let exchange = async {
         let mut connection = TcpStream::connect(endpoint.trim_start_matches("http://")).await?;
         connection.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = String::new();
+        connection.read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
-    let answer = asked.await.map_err(|_| Answer::Silence)?;
+    let response = exchange.await.map_err(|_| Answer::Silence)?;
+
     // The JSON object is on one line, whether the body is chunked or not.
-    let line = answer.lines().find(|line| line.starts_with('{')).ok_or(Answer::Silence)?;
-    let told: serde_json::Value =
-        serde_json::from_str(line).map_err(|_| Answer::Refused("no JSON".into(), answer.clone()))?;
-    match told.get("result") {
+    let line = response.lines().find(|line| line.starts_with('{')).ok_or(Answer::Silence)?;
+    let json: serde_json::Value =
+        serde_json::from_str(line).map_err(|_| Answer::Refused("no JSON".into(), response.clone()))?;
+    match json.get("result") {
         Some(result) => Ok(result["TTL"].as_str().map_or(0, |ttl| ttl.parse().unwrap())),
         None => {
-            let error = if told["error"].is_object() { &told["error"] } else { &told };
+            let error = if json["error"].is_object() { &json["error"] } else { &json };
             let code = Code::from(i32::try_from(error["code"].as_i64().unwrap_or_default()).unwrap());
             Err(Answer::Refused(format!("{code:?}"), error["message"].as_str().unwrap_or_default().into()))
         }
@@ -204,11 +212,13 @@ impl Flood {
         let mut flood = Flood { tasks: JoinSet::new(), refused: Arc::default() };
         let channel = || Endpoint::from_shared(endpoint.to_owned()).unwrap().connect_lazy();
         let channels: Vec<Channel> = (0..CONNECTIONS).map(|_| channel()).collect();
+
         for writer in 0..WRITERS {
             let channel = channels[writer % CONNECTIONS].clone();
             let refused = flood.refused.clone();
             flood.tasks.spawn(write(channel, writer, refused));
         }
+
         for _ in 0..DEAF {
             flood.tasks.spawn(ask_and_never_listen(channel(), lease));
             flood.tasks.spawn(watch_and_never_listen(channel()));
@@ -221,16 +231,16 @@ impl Flood {
 async fn write(channel: Channel, writer: usize, refused: Arc<AtomicUsize>) {
     loop {
         let put = PutRequest { key: format!("flood/{writer}").into(), ..PutRequest::default() };
-        let answer = KvClient::new(channel.clone()).put(put).await;
-        if answer.is_err_and(|status| status.message() == "etcdserver: too many requests") {
+        let result = KvClient::new(channel.clone()).put(put).await;
+        if result.is_err_and(|status| status.message() == "etcdserver: too many requests") {
             refused.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 async fn ask_and_never_listen(channel: Channel, id: i64) {
-    let questions = tokio_stream::iter(vec![LeaseKeepAliveRequest { id }; RENEWALS]);
-    let _unread = LeaseClient::new(channel).lease_keep_alive(questions.chain(tokio_stream::pending())).await;
+    let requests = tokio_stream::iter(vec![LeaseKeepAliveRequest { id }; RENEWALS]);
+    let _unread = LeaseClient::new(channel).lease_keep_alive(requests.chain(tokio_stream::pending())).await;
     std::future::pending().await
 }
 
@@ -244,59 +254,62 @@ async fn watch_and_never_listen(channel: Channel) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_keepalive_is_answered_with_a_ttl_or_unavailable_however_much_else_is_asked() {
+async fn keepalive_under_overload_returns_ttl_or_unavailable() {
     let _machine = crate::MACHINE.write().await;
     let cluster = Cluster::start(3);
     let mut client = LeaseClient::connect(cluster.members[0].endpoint()).await.unwrap();
     let mut leases = Vec::new();
-    let mut until = Vec::new();
+    let mut deadlines = Vec::new();
     for _ in 0..LEASES {
-        until.push(Instant::now());
+        deadlines.push(Instant::now());
         leases.push(client.lease_grant(LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().into_inner().id);
     }
+
     let lease = leases[0];
     let renewed = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
-    let keepers = Arc::new(Keepers { leases, until: Mutex::new(until), renewed, stop });
-    let mut keeping = JoinSet::new();
+    let renewers = Arc::new(Keepers { leases, until: Mutex::new(deadlines), renewed, stop });
+    let mut tasks = JoinSet::new();
     for endpoint in cluster.endpoints() {
-        for way in [Way::Stream, Way::Beat, Way::Gateway] {
-            keeping.spawn(keepers.clone().keep(endpoint.clone(), way));
+        for protocol in [Way::Stream, Way::Beat, Way::Gateway] {
+            tasks.spawn(renewers.clone().keep(endpoint.clone(), protocol));
         }
     }
-    keepers.go_on(200).await;
+    renewers.go_on(200).await;
 
     let flooded = cluster.leader().await;
     let flood = Flood::start(&cluster.members[flooded].endpoint(), lease);
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         // With the other members frozen nothing can be committed, so writes accumulate up to the
         // limit on any machine.
         let others = || cluster.members.iter().enumerate().filter(|(member, _)| *member != flooded);
         others().for_each(|(_, member)| member.freeze());
-        at_least(&flood.refused, 100, "more is asked than is let in").await;
+        at_least(&flood.refused, 100, "excess writes are refused").await;
         others().for_each(|(_, member)| member.go_on());
-        keepers.go_on(200).await;
-        if !tenure_harness::long() || begun.elapsed() > LONG {
+        renewers.go_on(200).await;
+        if !tenure_harness::long() || started.elapsed() > LONG {
             break;
         }
     }
+
     eprintln!("{} writes were refused", flood.refused.load(Ordering::Relaxed));
     drop(flood);
-    keepers.go_on(200).await;
+    renewers.go_on(200).await;
 
-    keepers.stop.store(true, Ordering::Relaxed);
+    renewers.stop.store(true, Ordering::Relaxed);
     let mut tally = BTreeMap::new();
-    while let Some(told) = keeping.join_next().await {
-        told.unwrap().into_iter().for_each(|(answer, count)| *tally.entry(answer).or_insert(0) += count);
+    while let Some(counts) = tasks.join_next().await {
+        counts.unwrap().into_iter().for_each(|(outcome, count)| *tally.entry(outcome).or_insert(0) += count);
     }
     eprintln!("{tally:#?}");
-    let allowed = |answer: &Answer| match answer {
+
+    let allowed = |outcome: &Answer| match outcome {
         Answer::Ttl(ttl) => *ttl == TTL,
         Answer::Refused(code, _) => *code == format!("{:?}", Code::Unavailable),
         Answer::Early => false,
         Answer::Silence => true,
     };
-    let wrong: Vec<_> = tally.keys().filter(|(_, answer)| !allowed(answer)).collect();
+    let wrong: Vec<_> = tally.keys().filter(|(_, outcome)| !allowed(outcome)).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

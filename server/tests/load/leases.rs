@@ -62,8 +62,8 @@ impl Client {
     /// exist.
     async fn keep_alive(&mut self, id: i64) -> i64 {
         let request = tokio_stream::once(LeaseKeepAliveRequest { id });
-        let mut answers = self.lease.lease_keep_alive(request).await.unwrap().into_inner();
-        answers.message().await.unwrap().unwrap().ttl
+        let mut responses = self.lease.lease_keep_alive(request).await.unwrap().into_inner();
+        responses.message().await.unwrap().unwrap().ttl
     }
 
     async fn time_to_live(&mut self, id: i64) -> LeaseTimeToLiveResponse {
@@ -79,6 +79,7 @@ impl Client {
             WatchCreateRequest { key: from.into(), range_end: to.into(), filters, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+
         let mut stream = self.watch.watch(requests).await.unwrap().into_inner();
         assert!(stream.message().await.unwrap().unwrap().created);
         stream
@@ -89,52 +90,56 @@ impl Client {
 /// them expire. If granting takes longer than the TTL, the first leases may end before the burst,
 /// but never before their own TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_thousand_leases_end_and_none_before_its_time() {
+async fn mass_expiry_removes_no_lease_early() {
     let _machine = crate::MACHINE.write().await;
     const LEASES: i64 = 20_000;
     const TTL: i64 = 30;
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    let mut ends = client.watch_ends("many/", "many0").await;
+    let mut deletions = client.watch_ends("many/", "many0").await;
 
     let granting = Instant::now();
-    let asked: Vec<(i64, Instant)> = stream::iter(1..=LEASES)
+    let grants: Vec<(i64, Instant)> = stream::iter(1..=LEASES)
         .map(|id| {
             let mut client = client.clone();
             async move {
-                let asked = Instant::now();
+                let sent_at = Instant::now();
                 client.grant(id, TTL).await;
                 client.put(format!("many/{id}"), id).await;
-                (id, asked)
+                (id, sent_at)
             }
         })
         .buffer_unordered(64)
         .collect()
         .await;
-    let mut since: BTreeMap<i64, Instant> = asked.into_iter().collect();
+    let mut renewed_at: BTreeMap<i64, Instant> = grants.into_iter().collect();
     eprintln!("{LEASES} leases of {TTL} s granted, with a key each, in {:?}", granting.elapsed());
 
-    let renewed = renew_all(&mut client, &mut since, TTL).await;
+    let renewed = renew_all(&mut client, &mut renewed_at, TTL).await;
     let last_renewal = Instant::now();
     eprintln!("{renewed} of them renewed in one burst");
 
     let mut earliest = Duration::MAX;
     let mut latest = last_renewal;
-    while !since.is_empty() {
-        let response = tokio::time::timeout(BOUND, ends.message()).await;
+    while !renewed_at.is_empty() {
+        let response = tokio::time::timeout(BOUND, deletions.message()).await;
         let response =
-            response.unwrap_or_else(|_| panic!("{} leases never ended", since.len())).unwrap().unwrap();
+            response.unwrap_or_else(|_| panic!("{} leases never ended", renewed_at.len())).unwrap().unwrap();
         let now = Instant::now();
         for event in response.events.iter().filter(|event| event.r#type() == EventType::Delete) {
             let key = std::str::from_utf8(&event.kv.as_ref().unwrap().key).unwrap();
             let id: i64 = key.strip_prefix("many/").unwrap().parse().unwrap();
-            let since = since.remove(&id).unwrap_or_else(|| panic!("{key} was deleted twice"));
-            let lived = now - since;
-            assert!(lived >= Duration::from_secs(TTL as u64), "lease {id} of {TTL} s ended after {lived:?}");
-            earliest = earliest.min(lived);
+            let renewed_at = renewed_at.remove(&id).unwrap_or_else(|| panic!("{key} was deleted twice"));
+            let lifetime = now - renewed_at;
+            assert!(
+                lifetime >= Duration::from_secs(TTL as u64),
+                "lease {id} of {TTL} s ended after {lifetime:?}"
+            );
+            earliest = earliest.min(lifetime);
             latest = now;
         }
     }
+
     let late = (latest - last_renewal).saturating_sub(Duration::from_secs(TTL as u64));
     eprintln!(
         "the earliest ended {earliest:?} after its renewal was sent; the last {late:?} after the TTL of the last renewal"
@@ -143,27 +148,28 @@ async fn twenty_thousand_leases_end_and_none_before_its_time() {
     assert_eq!(client.time_to_live(1).await.ttl, -1);
 }
 
-/// Sends a keepalive for every lease without waiting in between. Sets `since` of each renewed lease
+/// Sends a keepalive for every lease without waiting in between. Sets `renewed_at` of each renewed lease
 /// to the time right before its keepalive was sent. Returns the number of renewed leases.
-async fn renew_all(client: &mut Client, since: &mut BTreeMap<i64, Instant>, ttl: i64) -> usize {
+async fn renew_all(client: &mut Client, renewed_at: &mut BTreeMap<i64, Instant>, ttl: i64) -> usize {
     let (send, requests) = mpsc::unbounded_channel();
     let mut sent = BTreeMap::new();
-    for id in since.keys() {
+    for id in renewed_at.keys() {
         sent.insert(*id, Instant::now());
         send.send(LeaseKeepAliveRequest { id: *id }).unwrap();
     }
+
     // Opened after the keepalives are queued, because etcd sends the response headers only with its
     // first message.
-    let mut answers =
+    let mut responses =
         client.lease.lease_keep_alive(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
     let mut renewed = 0;
     for _ in 0..sent.len() {
-        let answer =
-            tokio::time::timeout(BOUND, answers.message()).await.expect("an answer to each keepalive");
-        let answer = answer.unwrap().unwrap();
-        if answer.ttl > 0 {
-            assert_eq!(answer.ttl, ttl);
-            since.insert(answer.id, sent[&answer.id]);
+        let response =
+            tokio::time::timeout(BOUND, responses.message()).await.expect("each keepalive gets a response");
+        let response = response.unwrap().unwrap();
+        if response.ttl > 0 {
+            assert_eq!(response.ttl, ttl);
+            renewed_at.insert(response.id, sent[&response.id]);
             renewed += 1;
         }
     }
@@ -171,18 +177,20 @@ async fn renew_all(client: &mut Client, since: &mut BTreeMap<i64, Instant>, ttl:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_keepalive_gives_the_whole_time_again() {
+async fn keepalive_restores_the_full_ttl() {
     let _machine = crate::MACHINE.read().await;
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.grant(1, 20).await;
     client.put("kept".to_owned(), 1).await;
-    let told = client.time_to_live(1).await;
-    assert_eq!((told.granted_ttl, told.keys.as_slice()), (20, ["kept".into()].as_slice()));
+    let lease = client.time_to_live(1).await;
+    assert_eq!((lease.granted_ttl, lease.keys.as_slice()), (20, ["kept".into()].as_slice()));
+
     // Waits until part of the TTL has passed.
     while client.time_to_live(1).await.ttl > 18 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     assert_eq!(client.keep_alive(1).await, 20);
     assert!(client.time_to_live(1).await.ttl >= 19);
     assert_eq!(client.keep_alive(2).await, 0);
@@ -192,7 +200,7 @@ async fn a_keepalive_gives_the_whole_time_again() {
 /// The time during which the server was down does not count. Leases, their keys and their end all
 /// survive the restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_outlives_a_server_that_was_down_for_longer_than_its_ttl() {
+async fn lease_survives_downtime_longer_than_its_ttl() {
     let _machine = crate::MACHINE.read().await;
     const TTL: u64 = 6;
     let mut server = Server::start();
@@ -204,6 +212,7 @@ async fn a_lease_outlives_a_server_that_was_down_for_longer_than_its_ttl() {
     client.grant(3, 1000).await;
     client.put("gone".to_owned(), 3).await;
     client.lease.lease_revoke(LeaseRevokeRequest { id: 3 }).await.unwrap();
+
     let killed = Instant::now();
     server.kill();
     // A fixed time, because the length of the outage is what the test is about.
@@ -214,7 +223,7 @@ async fn a_lease_outlives_a_server_that_was_down_for_longer_than_its_ttl() {
     let mut client = Client::connect(&server).await;
     assert!(
         client.has("left").await,
-        "the lease ended while nobody counted ({:?} after the kill)",
+        "the lease expired during the downtime ({:?} after the kill)",
         killed.elapsed()
     );
     assert_eq!(client.keep_alive(1).await, TTL as i64);
@@ -227,9 +236,9 @@ async fn a_lease_outlives_a_server_that_was_down_for_longer_than_its_ttl() {
 
     // `kept` was read after the renewal, so the lease has at most its TTL left from there. It has
     // at least its TTL from the server's start.
-    let bound = kept + BOUND;
+    let deadline = kept + BOUND;
     while client.has("left").await {
-        assert!(Instant::now() < bound, "the lease never ended after the restart");
+        assert!(Instant::now() < deadline, "the lease never ended after the restart");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(
@@ -238,6 +247,7 @@ async fn a_lease_outlives_a_server_that_was_down_for_longer_than_its_ttl() {
         started.elapsed()
     );
     assert_eq!(client.keep_alive(1).await, 0);
+
     server.kill();
     server.restart();
     let mut client = Client::connect(&server).await;
@@ -247,12 +257,13 @@ async fn a_lease_outlives_a_server_that_was_down_for_longer_than_its_ttl() {
 
 /// Renews a lease as a real client does, while the server is stopped and killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_is_kept_outlives_every_restart() {
+async fn renewed_lease_survives_restarts() {
     let _machine = crate::MACHINE.read().await;
     let mut server = Server::start();
     let mut client = Client::connect(&server).await;
     client.grant(1, 6).await;
     client.put("held".to_owned(), 1).await;
+
     for restart in 1..=3 {
         for _ in 0..20 {
             assert_eq!(client.keep_alive(1).await, 6, "before restart {restart}");
@@ -273,23 +284,25 @@ async fn a_lease_that_is_kept_outlives_every_restart() {
 /// remaining time of the lease, so it ends about one election after its TTL. If every leader
 /// started a new countdown, it would last one TTL longer for each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_left_alone_ends_in_its_time_while_leaders_are_killed() {
+async fn abandoned_lease_expires_despite_leader_changes() {
     let _machine = crate::MACHINE.read().await;
     const TTL: i64 = 12;
     let mut cluster = Cluster::start(3);
     let first = cluster.leader().await;
     let mut client = Client::connect(&cluster.members[first]).await;
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     client.grant(1, TTL).await;
     client.put("held".to_owned(), 1).await;
+
     let before = cluster.status(first).await.unwrap().raft_applied_index;
     // The next entry is the checkpoint of the lease.
     for member in 0..3 {
         while cluster.status(member).await.is_none_or(|status| status.raft_applied_index <= before) {
-            assert!(asked.elapsed() < BOUND, "what was left of the lease was not remembered");
+            assert!(sent_at.elapsed() < BOUND, "the lease was not checkpointed");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
+
     let mut leader = first;
     for _ in 0..2 {
         cluster.members[leader].kill();
@@ -298,22 +311,23 @@ async fn a_lease_left_alone_ends_in_its_time_while_leaders_are_killed() {
         cluster.caught_up(leader).await;
         leader = next;
     }
+
     let mut client = Client::connect(&cluster.members[leader]).await;
     while client.has("held").await {
-        assert!(asked.elapsed() < BOUND, "the lease never ended");
+        assert!(sent_at.elapsed() < BOUND, "the lease never ended");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let lived = asked.elapsed();
-    assert!(lived >= Duration::from_secs(TTL as u64), "it ended after {lived:?}");
-    eprintln!("a lease of {TTL} s that was left alone ended after {lived:?}, under its third leader");
+    let lifetime = sent_at.elapsed();
+    assert!(lifetime >= Duration::from_secs(TTL as u64), "it ended after {lifetime:?}");
+    eprintln!("a lease of {TTL} s that was left alone ended after {lifetime:?}, under its third leader");
 }
 
 /// Waits until all members know the remaining times that the leader knows.
 async fn all_know(cluster: &Cluster) {
-    let asked = Instant::now();
+    let started = Instant::now();
     for member in &cluster.members {
         while !get(member.launch.client_port, "/metrics").1.contains("\ntenure_lease_time_known 1\n") {
-            assert!(asked.elapsed() < BOUND, "the leader teaches all members");
+            assert!(started.elapsed() < BOUND, "a member did not receive the lease times");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -322,7 +336,7 @@ async fn all_know(cluster: &Cluster) {
 /// No leader lives long enough here to write a checkpoint. The renewals that the members were told
 /// of are enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_left_alone_ends_in_its_time_though_leaders_are_killed_too_soon_to_remember_it() {
+async fn abandoned_lease_expires_on_time_without_a_checkpoint() {
     let _machine = crate::MACHINE.read().await;
     const TTL: i64 = 15;
     /// One election timeout, the leader's grace period, and a wide margin for a busy machine. Still
@@ -334,30 +348,33 @@ async fn a_lease_left_alone_ends_in_its_time_though_leaders_are_killed_too_soon_
     let mut client = Client::connect(&cluster.members[follower]).await;
     client.grant(1, TTL).await;
     client.put("held".to_owned(), 1).await;
-    let asked = Instant::now();
+
+    let sent_at = Instant::now();
     assert_eq!(client.keep_alive(1).await, TTL);
-    let mut led = asked;
+
+    let mut elected_at = sent_at;
     for _ in 0..3 {
         let leader = cluster.leader().await;
         cluster.members[leader].kill();
         cluster.leader_other_than(Some(leader)).await;
-        led = Instant::now();
+        elected_at = Instant::now();
         cluster.members[leader].restart();
         all_know(&cluster).await;
     }
-    let due = asked + Duration::from_secs(TTL as u64);
+
+    let due = sent_at + Duration::from_secs(TTL as u64);
     let mut client = Client::connect(&cluster.members[follower]).await;
     while client.has("held").await {
-        assert!(asked.elapsed() < BOUND, "the lease never ended");
+        assert!(sent_at.elapsed() < BOUND, "the lease never ended");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let ended = Instant::now();
     assert!(ended >= due, "it ended early");
     eprintln!(
         "a lease of {TTL} s that was left alone ended after {:?}, under its fourth leader",
-        ended - asked
+        ended - sent_at
     );
-    assert!(ended <= due.max(led) + LATE_MAX, "a change of leader gave it more time");
+    assert!(ended <= due.max(elected_at) + LATE_MAX, "a change of leader gave it more time");
 }
 
 #[tokio::test]
@@ -365,7 +382,7 @@ async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
     let _machine = crate::MACHINE.read().await;
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    let mut ends = client.watch_ends("a", "z").await;
+    let mut deletions = client.watch_ends("a", "z").await;
     for (id, key) in [(1, "renewed"), (2, "abandoned")] {
         client.grant(id, 4).await;
         client.put(key.into(), id).await;
@@ -380,6 +397,6 @@ async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
     let (ttl, ()) = tokio::join!(client.keep_alive(1), stall);
 
     assert_eq!(ttl, 4);
-    let ended = ends.message().await.unwrap().unwrap().events;
+    let ended = deletions.message().await.unwrap().unwrap().events;
     assert_eq!(ended[0].kv.as_ref().unwrap().key, "abandoned");
 }

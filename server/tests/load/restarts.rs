@@ -51,14 +51,14 @@ impl Client {
         &mut self,
         send: impl Fn(KvClient<Channel>) -> BoxFuture<'static, Result<T, Status>>,
     ) -> Result<T, Status> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             self.requests += 1;
             let member = (self.requests % self.members.len() as u64) as usize;
             match send(self.members[member].clone()).await {
                 Err(status) if never_sent(&status) => tokio::time::sleep(Duration::from_millis(1)).await,
                 outcome => {
-                    self.longest = self.longest.max(begun.elapsed());
+                    self.longest = self.longest.max(started.elapsed());
                     return outcome;
                 }
             }
@@ -70,16 +70,18 @@ impl Client {
         let value = Bytes::copy_from_slice(&value.to_be_bytes());
         let put = PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
         let range = RangeRequest { key, ..Default::default() };
+
         self.request(|mut member| {
             let put = put.clone();
             Box::pin(async move { member.put(put).await })
         })
         .await?;
-        let found = self.request(|mut member| {
+
+        let read = self.request(|mut member| {
             let range = range.clone();
             Box::pin(async move { member.range(range).await })
         });
-        assert_eq!(found.await?.into_inner().kvs[0].value, value, "a read does not see the write before it");
+        assert_eq!(read.await?.into_inner().kvs[0].value, value, "a read does not see the write before it");
         Ok(())
     }
 
@@ -108,7 +110,7 @@ fn never_sent(status: &Status) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_fails_no_request() {
+async fn rolling_restart_fails_no_request() {
     let _machine = crate::MACHINE.write().await;
     let mut cluster = Cluster::start_with(3, &TIMING);
     let endpoints = cluster.endpoints();
@@ -116,18 +118,19 @@ async fn a_rolling_restart_fails_no_request() {
     let clients: Vec<_> =
         (0..CLIENTS).map(|number| tokio::spawn(Client::new(number, &endpoints).run(stop.clone()))).collect();
 
-    let mut left = vec![0, 1, 2];
-    while !left.is_empty() {
+    let mut remaining = vec![0, 1, 2];
+    while !remaining.is_empty() {
         // The leader is restarted first if it has not been yet, because that is the hardest case.
         let leader = cluster.leader().await;
-        let next = left.iter().position(|member| *member == leader).unwrap_or(0);
-        let member = left.remove(next);
+        let next = remaining.iter().position(|member| *member == leader).unwrap_or(0);
+        let member = remaining.remove(next);
         tokio::task::block_in_place(|| {
             cluster.members[member].stop();
             cluster.members[member].restart();
         });
         cluster.caught_up(member).await;
     }
+
     stop.store(true, Ordering::Relaxed);
     let mut longest = Duration::ZERO;
     let mut failures = Vec::new();
@@ -137,14 +140,16 @@ async fn a_rolling_restart_fails_no_request() {
             Err(status) => failures.push(status.to_string()),
         }
     }
+
     assert!(failures.is_empty(), "{} clients had a request fail: {failures:#?}", failures.len());
     println!(
         "three members restarted under {CLIENTS} clients: the longest wait for an answer was {longest:?}"
     );
     assert!(longest < ELECTION, "a request waited {longest:?}");
+
     for member in &cluster.members {
         assert!(!member.log().contains("they are cut off"), "a member did not end its requests in time");
-        assert!(!member.log().contains("openraft"), "the consensus library speaks to operators");
-        assert!(member.log().contains("a leader was elected"), "a member does not say who leads");
+        assert!(!member.log().contains("openraft"), "the log contains lines from openraft");
+        assert!(member.log().contains("a leader was elected"), "a member did not log the election");
     }
 }

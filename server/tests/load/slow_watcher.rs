@@ -25,7 +25,7 @@ fn resident_kib(server: &Server) -> u64 {
 }
 
 #[tokio::test]
-async fn a_watcher_that_stalls_gets_everything_later_and_fills_no_memory() {
+async fn stalled_watcher_loses_no_event_and_uses_bounded_memory() {
     let _machine = crate::MACHINE.write().await;
     let server = Server::start();
     let endpoint = Endpoint::from_shared(server.endpoint()).unwrap();
@@ -53,6 +53,7 @@ async fn a_watcher_that_stalls_gets_everything_later_and_fills_no_memory() {
         last = last.max(revision);
     }
     drop(puts);
+
     let growth = resident_kib(&server).saturating_sub(before);
     eprintln!("the server grew by {growth} KiB while the watcher stalled");
     assert!(growth < GROWTH_MAX_KIB, "grew by {growth} KiB");
@@ -66,7 +67,12 @@ async fn a_watcher_that_stalls_gets_everything_later_and_fills_no_memory() {
             expected += 1;
         }
     }
+
     kv.put(PutRequest { key: "key".into(), ..Default::default() }).await.unwrap();
     let live = responses.next().await.unwrap().unwrap();
-    assert_eq!(live.events[0].kv.as_ref().unwrap().mod_revision, last + 1, "and goes on live");
+    assert_eq!(
+        live.events[0].kv.as_ref().unwrap().mod_revision,
+        last + 1,
+        "the watch continues with new events"
+    );
 }
