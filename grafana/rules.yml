@@ -21,21 +21,21 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} members of {{ $labels.job }} do not answer.'
+          summary: '{{ $value }} members of {{ $labels.job }} are down.'
       - alert: TenureInsufficientMembers
         expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) < (count by (job) (up{job=~".*(tenure|etcd).*"}) + 1) / 2'
         for: 3m
         labels:
           severity: critical
         annotations:
-          summary: 'Only {{ $value }} members of {{ $labels.job }} answer: no quorum, so no write and no grant.'
+          summary: 'Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, writes and lock requests fail.'
       - alert: TenureNoLeader
         expr: 'etcd_server_has_leader{job=~".*(tenure|etcd).*"} == 0'
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} hears of no leader.'
+          summary: '{{ $labels.instance }} has no leader.'
       - alert: TenureDiskStalled
         expr: 'tenure_disk_write_wait_seconds{job=~".*(tenure|etcd).*"} > 5'
         for: 1m
@@ -56,7 +56,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} leaders in 15 minutes: look at the disks and the network of the members.'
+          summary: '{{ $value }} leader changes in 15 minutes: check the disks and the network of the members.'
       - alert: TenureHighNumberOfFailedGRPCRequests
         expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])) > 1'
         for: 10m
@@ -77,14 +77,14 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'The 99th percentile of {{ $labels.grpc_method }} is {{ $value }} s on {{ $labels.instance }}. Calls that wait on purpose, such as for a lock, are not looked at.'
+          summary: 'The 99th percentile of {{ $labels.grpc_method }} is {{ $value }} s on {{ $labels.instance }}. Blocking calls, such as lock requests, are excluded.'
       - alert: TenureMemberCommunicationSlow
         expr: 'histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(tenure|etcd).*"}[5m])) > 0.15'
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: 'From {{ $labels.instance }} to member {{ $labels.To }} and back takes {{ $value }} s.'
+          summary: 'The round trip from {{ $labels.instance }} to member {{ $labels.To }} takes {{ $value }} s.'
       - alert: TenureHighNumberOfFailedProposals
         expr: 'increase(etcd_server_proposals_failed_total{job=~".*(tenure|etcd).*"}[15m]) > 5'
         for: 15m
@@ -119,14 +119,14 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} % of the quota are used: compact, delete, or raise --quota-backend-bytes.'
+          summary: '{{ $value }} % of the quota is used: compact, delete, or raise --quota-backend-bytes.'
       - alert: TenureExcessiveDatabaseGrowth
         expr: 'predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"}[4h], 4 * 60 * 60) > etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"}'
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: 'In four hours {{ $labels.instance }} will be out of space if it goes on like this.'
+          summary: 'At the current growth rate, {{ $labels.instance }} will run out of space within four hours.'
       - alert: TenureHistoryOutweighsData
         expr: '(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(tenure|etcd).*"} / etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} < 0.5) and (etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} > 104857600)'
         for: 10m
@@ -147,7 +147,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Leases whose time is over are removed {{ $value }} s late: locks and instances of dead holders stay so long.'
+          summary: 'Expired leases are removed {{ $value }} s late, which delays the removal of their locks and instances.'
       - alert: TenureWatchersBehind
         expr: 'tenure_watch_lag_revisions{job=~".*(tenure|etcd).*"} > 10000'
         for: 10m
@@ -161,14 +161,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} wait for one lock: `tenure ls locks` says for which.'
+          summary: '{{ $value }} clients are waiting for one lock: see `tenure ls locks`.'
       - alert: TenureElectionsWithoutLeader
         expr: 'max by (job) (tenure_elections{job=~".*(tenure|etcd).*"} - tenure_elections_led{job=~".*(tenure|etcd).*"}) > 0'
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} elections that had a leader have none: `tenure ls elections` says which.'
+          summary: '{{ $value }} elections have lost their leader: see `tenure ls elections`.'
       - alert: TenureManyInstancesLost
         expr: 'max by (job) (increase(tenure_registry_lost_total{job=~".*(tenure|etcd).*"}[5m])) > 20'
         for: 0m
@@ -182,11 +182,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'So many instances of {{ $value }} services were lost at once that none is taken for lost: `tenure show` them.'
+          summary: '{{ $value }} services lost so many instances at once that protection keeps them in rotation: see `tenure show`.'
       - alert: TenureFileDescriptorsRunOut
         expr: 'process_open_fds{job=~".*(tenure|etcd).*"} / process_max_fds{job=~".*(tenure|etcd).*"} > 0.8'
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} uses {{ $value }} of the files and connections that it may have open.'
+          summary: '{{ $labels.instance }} uses {{ $value }} of its file descriptor limit.'

@@ -42,7 +42,7 @@ func (r *Registered) check(ctx context.Context, ask func(context.Context) error,
 		case err = <-ended:
 			isRunning = false
 		case <-late.C:
-			err = fmt.Errorf("no answer in %v", checkTimeout)
+			err = fmt.Errorf("no response in %v", checkTimeout)
 		case <-ctx.Done():
 		}
 		late.Stop()

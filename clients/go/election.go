@@ -202,7 +202,7 @@ func (a *acquisition) stand(ctx context.Context, in *wire.CampaignRequest, giveU
 }
 
 func notElected(name string) error {
-	return fmt.Errorf("%w: not elected in %s within the time to wait", ErrBusy, name)
+	return fmt.Errorf("%w: not elected in %s before the timeout", ErrBusy, name)
 }
 
 // Term is a term that this process leads.

@@ -19,7 +19,7 @@ var (
 	// ErrUnknown: the call may have been executed, because its response was lost. Look at the result
 	// before repeating it.
 	ErrUnknown = errors.New("outcome unknown")
-	// ErrBusy: the lock or term was not granted within the time to wait.
+	// ErrBusy: the lock or term was not granted before the timeout.
 	ErrBusy = errors.New("busy")
 	// ErrStale: the guard no longer holds, so another client may be the holder. Nothing was written.
 	ErrStale = errors.New("stale")

@@ -104,9 +104,9 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	}
 	told, err := r.register(ctx, instance.Takeover)
 	if err == nil && told.GetOutcome() != wire.RegisterResponse_REGISTERED {
-		text := "was registered or deregistered later than this process started; look at its clock"
+		text := "was registered or deregistered later than this process started; check the system clock"
 		if told.GetOutcome() == wire.RegisterResponse_ALREADY_REGISTERED {
-			text = "is registered by another process that is alive; if this is its restart, take over"
+			text = "is registered by another running process; if this is its restart, take over"
 		}
 		name := told.GetOutcome().String()
 		err = &RefusedError{Reason: name, Text: fmt.Sprintf("%s of %s %s", instance.ID, instance.Service, text)}

@@ -142,7 +142,7 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 		if !sleep(ctx, c.idleInterval) {
 			return
 		}
-		c.log(slog.LevelWarn, "cannot follow the service; its instances may be outdated", "service", service, "error", err)
+		c.log(slog.LevelWarn, "cannot watch the service; its instances may be outdated", "service", service, "error", err)
 		after = 0
 	}
 }

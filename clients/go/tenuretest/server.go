@@ -69,7 +69,7 @@ func New(t testing.TB) *Server {
 		if method := methods[name]; method != nil {
 			return method(stream)
 		}
-		return status.Errorf(codes.Unimplemented, "the test server does not know %s", name)
+		return status.Errorf(codes.Unimplemented, "the test server does not implement %s", name)
 	}))
 	go func() { _ = server.Serve(listener) }()
 	started := skip.Total()

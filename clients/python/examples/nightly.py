@@ -18,6 +18,6 @@ with Client() as db:
                 print(f"step {step} under token {held.token}, {held.remaining:.0f} s left")
                 time.sleep(0.1)
     except Busy:
-        print("another machine does it")
+        print("another process holds the lock")
     except Lost as loss:
         print(f"stopped: {loss}")

@@ -70,7 +70,7 @@ def test_a_check_that_hangs_is_not_called_again_before_it_ends():
         told = asyncio.Queue()
         check = Check(hang, every=0.01, timeout=0.05, failures=2)
         task = asyncio.create_task(check.run(lambda *news: told.put_nowait(news)))
-        assert await told.get() == ("critical", "no answer in 0.05 s")
+        assert await told.get() == ("critical", "no response in 0.05 s")
         assert len(calls) == 1
         go_on.set()
         assert await told.get() == ("passing", "")

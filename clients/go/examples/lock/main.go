@@ -25,7 +25,7 @@ func main() {
 		return err
 	})
 	if errors.Is(err, tenure.ErrBusy) {
-		fmt.Println("another machine does it")
+		fmt.Println("another process holds the lock")
 	} else if err != nil {
 		log.Fatal(err)
 	}

@@ -226,7 +226,7 @@ class Acquisition(abc.ABC):
         except (Unavailable, OutcomeUnknown) as error:
             if _clock.now() >= give_up:
                 raise
-            log.warning("repeating the request for %s: %s", self.subject, error)
+            log.warning("retrying the request for %s: %s", self.subject, error)
             return {}
         except Lost as error:
             self.session.loss.set(str(error))

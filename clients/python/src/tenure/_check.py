@@ -56,7 +56,7 @@ class Check:
             if isinstance(running, asyncio.Task):
                 running.cancel()
                 self._running = None
-            return f"no answer in {self._timeout:g} s"
+            return f"no response in {self._timeout:g} s"
         self._running = None
         if running.cancelled():
             return "cancelled"

@@ -153,7 +153,7 @@ class Retry:
         if not is_temporary and not (self.is_over and isinstance(error, Closed)):
             raise error
         if not await wait_any(*self._ends, timeout=self._backoff.pause()):
-            log.warning("standing again in election %s: %s", self._name, error)
+            log.warning("campaigning again in election %s: %s", self._name, error)
 
 
 class Term(Held):
@@ -207,7 +207,7 @@ class Candidacy(Holding[Term]):
         for outer in around:
             is_same_cluster = set(outer.scopes.options.addresses) & set(scopes.options.addresses)
             if isinstance(outer, _Campaign) and outer.name == election.name and is_same_cluster:
-                raise Deadlock(f"standing in {outer.subject} would deadlock: this thread or task leads it")
+                raise Deadlock(f"campaigning in {outer.subject} would deadlock: this thread or task leads it")
 
         def create(session: HolderSession) -> _Campaign:
             return _Campaign(election, self._candidate, session)

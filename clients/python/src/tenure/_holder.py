@@ -239,7 +239,7 @@ class HolderSession(Session):
                             return
             except Error as error:
                 # Renewals carry the same news, only later.
-                log.info("cannot follow session %x: %s", self.id, error)
+                log.info("cannot watch session %x: %s", self.id, error)
                 await asyncio.sleep(self.deadline.attempt)
 
 

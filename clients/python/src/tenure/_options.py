@@ -79,7 +79,7 @@ class Options:
         texts = [text.strip() for text in (listed.split(",") if isinstance(listed, str) else listed)]
         self.addresses = [Address.parse(text, bool(self._ca or self._cert)) for text in texts if text]
         if not self.addresses:
-            raise ValueError(f"{listed!r} contains no address; write HOST:PORT")
+            raise ValueError(f"{listed!r} contains no address; expected HOST:PORT")
 
         self._context: ssl.SSLContext | None = None
         self._versions: list[tuple[int, int, int]] = []

@@ -62,11 +62,11 @@ class Registered:
         outcome = told.get("outcome")
         if outcome != "REGISTERED":
             text = {
-                "ALREADY_REGISTERED": "is registered by another process that is alive; if this is its"
+                "ALREADY_REGISTERED": "is registered by another running process; if this is its"
                 " restart, take over",
             }.get(
                 str(outcome),
-                "was registered or deregistered later than this process started; look at its clock",
+                "was registered or deregistered later than this process started; check the system clock",
             )
             name = f"{self._registration['id']} of {self._registration['service']}"
             # Deregistering would remove the other process's instance.
@@ -116,7 +116,7 @@ class Registered:
     def health(self, health: str, note: str = "") -> None:
         """Set the health: `starting`, `passing`, `warning` or `critical`. It is sent at once."""
         if health not in ("starting", "passing", "warning", "critical"):
-            raise ValueError(f"{health!r} is no health; choose starting, passing, warning or critical")
+            raise ValueError(f"invalid health {health!r}; choose starting, passing, warning or critical")
         self._health, self._note = f"HEALTH_{health.upper()}", note
         self._changed.set("due")
 

@@ -120,7 +120,7 @@ class _View:
             try:
                 await self._watch(cluster)
             except Error as error:
-                log.warning("cannot follow service %s: %s", self.service, error)
+                log.warning("cannot watch service %s: %s", self.service, error)
                 self.failure = error
                 self.settled.set("failed")
             await asyncio.sleep(ATTEMPT_TIMEOUT)

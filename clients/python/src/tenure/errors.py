@@ -16,7 +16,7 @@ class OutcomeUnknown(Error):
 
 
 class Busy(Error):
-    """The lock or term was not granted within the time to wait."""
+    """The lock or term was not granted before the timeout."""
 
 
 class Lost(Error):

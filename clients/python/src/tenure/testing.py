@@ -110,7 +110,7 @@ class FakeServer(Grants, Registry):
         method: Callable[[Message], Awaitable[_Answer]] | None = getattr(self, f"_{name}", None)
         try:
             if method is None:
-                raise Refusal(12, f"the fake server does not know {path}")
+                raise Refusal(12, f"the fake server does not implement {path}")
             answer = await method(message)
         except Refusal as refusal:
             details = [{"reason": refusal.reason}]
