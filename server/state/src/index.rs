@@ -166,6 +166,10 @@ impl Index {
 
     /// Keeps a record in memory if it is still its key's value, as far as there is room.
     pub fn cache(&self, fetched: &Fetched) {
+        if !self.cache.fits(&fetched.record) {
+            return;
+        }
+
         let newest = self.get(&fetched.key).map(History::newest);
         if let Some(newest) = newest.filter(|newest| newest.place() == fetched.place) {
             self.cache.keep(&newest.record, &fetched.record);

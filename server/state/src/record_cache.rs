@@ -66,6 +66,11 @@ impl RecordCache {
         }
     }
 
+    /// Returns whether [`RecordCache::keep`] would accept the record now.
+    pub fn fits(&self, record: &Bytes) -> bool {
+        self.used.load(Ordering::Relaxed) + cost(record) <= self.bytes_max
+    }
+
     /// Keeps a record that was just read from the store, if there is room.
     pub fn keep(&self, place: &CachedRecord, record: &Bytes) {
         self.fill(place, record.clone(), self.bytes_max);

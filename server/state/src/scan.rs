@@ -6,6 +6,7 @@
 
 mod order;
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -40,6 +41,8 @@ pub struct Scan {
     without_internal: bool,
     is_admitted: bool,
     selection: Selection,
+    /// Indexes of the candidates to read ahead from the store, the next one last.
+    read_ahead: Vec<u32>,
     loaded: Vec<KeyValue>,
 }
 
@@ -101,6 +104,7 @@ impl Scan {
             without_internal: revision.is_some_and(lacks_internal),
             is_admitted: false,
             selection: Selection::default(),
+            read_ahead: Vec::new(),
             loaded: Vec::new(),
             request,
         }
@@ -280,6 +284,16 @@ impl Scan {
         if self.loaded.capacity() == 0 {
             self.selection.drop_surpassed();
             self.loaded.reserve_exact(self.selection.candidates.len().min(self.order.loaded_max()));
+            self.plan_read_ahead();
+        }
+
+        while let Some(index) = self.read_ahead.pop_if(|_| !effort.is_spent()) {
+            let candidate = &mut self.selection.candidates[index as usize];
+            effort.spend(candidate.cost());
+
+            let record = must_have(records, candidate.place)?;
+            candidate.record = Some(record.clone());
+            on_fetch(Fetched { key: decode(record.clone())?.key, place: candidate.place, record });
         }
 
         while let Some(candidate) = self.selection.candidates.pop_front_if(|_| !effort.is_spent()) {
@@ -298,6 +312,20 @@ impl Scan {
             }
         }
         Ok(self.selection.candidates.is_empty())
+    }
+
+    /// Orders the reads of a large response as the store orders its records, so that each block is
+    /// read once. Not for scans that discard values, which have no memory reserved for them.
+    fn plan_read_ahead(&mut self) {
+        let candidates = &self.selection.candidates;
+        let keeps_all = self.order.needs_values && candidates.len() <= self.order.loaded_max();
+        if !keeps_all || candidates.len() <= CANDIDATES_MAX {
+            return;
+        }
+
+        let missing = (0..).zip(candidates).filter(|(_, candidate)| candidate.record.is_none());
+        self.read_ahead = missing.map(|(index, _)| index).collect();
+        self.read_ahead.sort_unstable_by_key(|index| Reverse(candidates[*index as usize].place));
     }
 
     fn fetch(
