@@ -37,18 +37,18 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error(
-        "cannot fetch cluster info from peer urls: no cluster runs at {urls}; start its members, or found a new one with \
+        "cannot fetch cluster info from peer urls: no cluster runs at {urls}; start its members, or bootstrap a new one with \
          --initial-cluster-state=new"
     )]
     NoAnswer { urls: String },
     #[error(
-        "cannot fetch cluster info from peer urls: --initial-cluster names nobody to ask; give it as `etcdctl member add` printed \
-         it, or found a new cluster with --initial-cluster-state=new"
+        "cannot fetch cluster info from peer urls: --initial-cluster lists no other member; set it as `etcdctl member add` printed \
+         it, or bootstrap a new cluster with --initial-cluster-state=new"
     )]
     NobodyToAsk,
     #[error(
-        "member {0} has already been bootstrapped: the others know it with data that its directory lacks; restore that, or remove \
-         the member and add it anew under a new id (etcdctl member remove {0}; etcdctl member add), then start it with an empty \
+        "member {0} has already been bootstrapped: its data directory lacks the data that it had; restore the directory, or remove \
+         the member and add it again under a new id (etcdctl member remove {0}; etcdctl member add), then start it with an empty \
          --data-dir and --initial-cluster-state=existing. If a majority lost its data, first start a member that has it with \
          --force-new-cluster"
     )]
@@ -64,90 +64,98 @@ pub enum Error {
     #[error("{0}")]
     Founding(String),
     #[error(
-        "member {0} was removed from the cluster, and its id never returns; add it anew (etcdctl member add) and start it with \
+        "member {0} was removed from the cluster, and its id cannot be reused; add it again (etcdctl member add) and start it with \
          an empty --data-dir and --initial-cluster-state=existing"
     )]
     Removed(MemberId),
     #[error(
         "cluster {found} runs at {urls}, and the flags describe another one, {asked}: to join it, add this member \
-         (etcdctl member add) and give --initial-cluster-state=existing; to found one, name no member of another"
+         (etcdctl member add) and set --initial-cluster-state=existing; to bootstrap a new one, remove these URLs from --initial-cluster"
     )]
     AnotherCluster { found: ClusterId, asked: ClusterId, urls: String },
     #[error(
-        "the cluster at {urls} was founded with --initial-cluster-token {found:?}, not {asked:?}: give its token, or none"
+        "the cluster at {urls} was bootstrapped with --initial-cluster-token {found:?}, not {asked:?}: use the cluster's token or omit the flag"
     )]
     AnotherToken { found: String, asked: String, urls: String },
     #[error(
         "error validating peerURLs {cluster}: member count is unequal: --initial-cluster names {asked}, the cluster has {found}; \
-         give --initial-cluster as `etcdctl member add` printed it"
+         set --initial-cluster as `etcdctl member add` printed it"
     )]
     CountUnequal { found: usize, asked: usize, cluster: String },
     #[error(
-        "error validating peerURLs {cluster}: PeerURLs: no match found for existing member ({member}, {urls}); give \
+        "error validating peerURLs {cluster}: PeerURLs: no match found for existing member ({member}, {urls}); set \
          --initial-cluster as `etcdctl member add` printed it"
     )]
     NoMatch { member: MemberId, urls: String, cluster: String },
 }
 
-/// Decides the identity of a member without data. `patience` bounds each call to a peer.
+/// Decides the identity of a member without data. `timeout` bounds each call to a peer.
 pub async fn begin(
     bootstrap: &Bootstrap,
     state: ClusterState,
     net: &Arc<dyn Net>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Identity, Error> {
     let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
     let others: Vec<Vec<String>> = others.map(|(_, urls)| texts(urls)).collect();
+
     if state == ClusterState::New {
         let identity = bootstrap.founder();
-        check_new(&identity, &ask(&others, net, patience).await)?;
+        check_new(&identity, &ask(&others, net, timeout).await)?;
         return Ok(identity);
     }
+
     if others.is_empty() {
         return Err(Error::NobodyToAsk);
     }
-    let mut rounds = 1;
+
+    let mut attempts = 1;
     loop {
-        let answers = ask(&others, net, patience).await;
-        match joined(bootstrap, &answers) {
+        let responses = ask(&others, net, timeout).await;
+        match joined(bootstrap, &responses) {
             Err(Error::NoAnswer { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })
-                if rounds < ROUNDS => {}
-            decided => return decided,
+                if attempts < ROUNDS => {}
+            result => return result,
         }
-        rounds += 1;
+
+        attempts += 1;
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// Returns the descriptions of the clusters at these members' addresses. Members that do not answer
 /// are left out.
-async fn ask(others: &[Vec<String>], net: &Arc<dyn Net>, patience: Duration) -> Vec<ClusterDescription> {
-    let asked = others.iter().map(|urls| describe(urls, DescribeRequest::default(), net, patience));
-    join_all(asked).await.into_iter().flatten().collect()
+async fn ask(others: &[Vec<String>], net: &Arc<dyn Net>, timeout: Duration) -> Vec<ClusterDescription> {
+    let calls = others.iter().map(|urls| describe(urls, DescribeRequest::default(), net, timeout));
+    join_all(calls).await.into_iter().flatten().collect()
 }
 
 async fn describe(
     urls: &[String],
     request: DescribeRequest,
     net: &Arc<dyn Net>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Option<ClusterDescription> {
-    let mut client = JoiningClient::new(peers::connect_to_stranger(net.clone(), urls, patience));
-    let answer = tokio::time::timeout(patience, client.describe(request)).await;
-    Some(answer.ok()?.ok()?.into_inner())
+    let mut client = JoiningClient::new(peers::connect_to_stranger(net.clone(), urls, timeout));
+    let response = tokio::time::timeout(timeout, client.describe(request)).await;
+    Some(response.ok()?.ok()?.into_inner())
 }
 
 /// Checks that no cluster runs at these addresses, or only the one that is being founded.
-fn check_new(identity: &Identity, answers: &[ClusterDescription]) -> Result<(), Error> {
-    answers.iter().try_for_each(|answer| check_cluster(identity.cluster, answer))?;
-    answers.iter().try_for_each(|answer| check_unknown(identity, None, answer))
+fn check_new(identity: &Identity, responses: &[ClusterDescription]) -> Result<(), Error> {
+    responses.iter().try_for_each(|response| check_cluster(identity.cluster, response))?;
+    responses.iter().try_for_each(|response| check_unknown(identity, None, response))
 }
 
-fn check_cluster(asked: ClusterId, answer: &ClusterDescription) -> Result<(), Error> {
-    if answer.members.is_empty() || answer.cluster == asked.0 {
+fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(), Error> {
+    if response.members.is_empty() || response.cluster == expected.0 {
         return Ok(());
     }
-    Err(Error::AnotherCluster { found: ClusterId(answer.cluster), asked, urls: addresses(&answer.members) })
+    Err(Error::AnotherCluster {
+        found: ClusterId(response.cluster),
+        asked: expected,
+        urls: addresses(&response.members),
+    })
 }
 
 /// Checks that a peer knows neither this member's removal, nor its name, nor an incarnation other
@@ -155,60 +163,64 @@ fn check_cluster(asked: ClusterId, answer: &ClusterDescription) -> Result<(), Er
 fn check_unknown(
     identity: &Identity,
     incarnation: Option<u64>,
-    answer: &ClusterDescription,
+    response: &ClusterDescription,
 ) -> Result<(), Error> {
     let Identity { cluster, member, .. } = *identity;
-    if answer.cluster != cluster.0 {
+    if response.cluster != cluster.0 {
         return Ok(());
     }
-    if answer.removed.contains(&member.0) {
+    if response.removed.contains(&member.0) {
         return Err(Error::Removed(member));
     }
 
-    let has_name = answer.members.iter().any(|other| other.id == member.0 && !other.name.is_empty());
-    let had_other_log = answer.incarnations.get(&member.0).is_some_and(|known| Some(*known) != incarnation);
+    let has_name = response.members.iter().any(|other| other.id == member.0 && !other.name.is_empty());
+    let had_other_log = response.incarnations.get(&member.0).is_some_and(|known| Some(*known) != incarnation);
     if has_name || had_other_log { Err(Error::AlreadyBootstrapped(member)) } else { Ok(()) }
 }
 
 /// Returns the identity that a running cluster has assigned to this member. Its id is the one that
 /// belongs to its peer URLs.
-fn joined(bootstrap: &Bootstrap, answers: &[ClusterDescription]) -> Result<Identity, Error> {
+fn joined(bootstrap: &Bootstrap, responses: &[ClusterDescription]) -> Result<Identity, Error> {
     // The member that has applied the most entries has the newest list of members.
-    let Some(cluster) = running(answers).max_by_key(|answer| answer.applied) else {
+    let Some(cluster) = running(responses).max_by_key(|response| response.applied) else {
         let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
         return Err(Error::NoAnswer { urls: listed(others.flat_map(|(_, urls)| texts(urls))) });
     };
+
     let urls = addresses(&cluster.members);
-    if let Some(other) = running(answers).find(|answer| answer.cluster != cluster.cluster) {
+    if let Some(other) = running(responses).find(|response| response.cluster != cluster.cluster) {
         let found = ClusterId(cluster.cluster);
-        let asked = ClusterId(other.cluster);
-        return Err(Error::AnotherCluster { found, asked, urls });
+        let expected = ClusterId(other.cluster);
+        return Err(Error::AnotherCluster { found, asked: expected, urls });
     }
     if !token_fits(&bootstrap.token, &cluster.token) {
         let found = cluster.token.clone();
-        let asked = bootstrap.token.clone();
-        return Err(Error::AnotherToken { found, asked, urls });
+        let expected = bootstrap.token.clone();
+        return Err(Error::AnotherToken { found, asked: expected, urls });
     }
-    let named = listed_members(bootstrap, cluster);
+
+    let configured = listed_members(bootstrap, cluster);
     let found = cluster.members.len();
-    let asked = named.len();
-    if found != asked {
-        return Err(Error::CountUnequal { found, asked, cluster: urls });
+    let expected = configured.len();
+    if found != expected {
+        return Err(Error::CountUnequal { found, asked: expected, cluster: urls });
     }
-    let mut own = None;
+
+    let mut local_id = None;
     for member in &cluster.members {
-        let matching = named.iter().find(|(_, urls)| same_addresses(urls, &member.peer_urls));
+        let matching = configured.iter().find(|(_, urls)| same_addresses(urls, &member.peer_urls));
         let Some((listed_name, _)) = matching else {
-            let (member, peer_urls) = (MemberId(member.id), member.peer_urls.join(","));
-            return Err(Error::NoMatch { member, urls: peer_urls, cluster: urls });
+            let peer_urls = member.peer_urls.join(",");
+            return Err(Error::NoMatch { member: MemberId(member.id), urls: peer_urls, cluster: urls });
         };
         if *listed_name == bootstrap.name {
-            own = Some(MemberId(member.id));
+            local_id = Some(MemberId(member.id));
         }
     }
+
     // Both lists have the same length and no duplicates, and each member of the cluster matches one
     // in the flags. So each member in the flags matches one of the cluster.
-    let member = own.expect("a match for every member of the cluster is one for this member");
+    let member = local_id.expect("the member lists match one to one");
     let first_members = cluster.members.iter().map(|member| (member.id, member.peer_urls.clone())).collect();
     let identity = Identity {
         cluster: ClusterId(cluster.cluster),
@@ -217,7 +229,8 @@ fn joined(bootstrap: &Bootstrap, answers: &[ClusterDescription]) -> Result<Ident
         origin: Origin::Joined,
         first_members,
     };
-    answers.iter().try_for_each(|answer| check_unknown(&identity, None, answer))?;
+
+    responses.iter().try_for_each(|response| check_unknown(&identity, None, response))?;
     Ok(identity)
 }
 
@@ -226,35 +239,37 @@ fn joined(bootstrap: &Bootstrap, answers: &[ClusterDescription]) -> Result<Ident
 fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeMap<String, Vec<Url>> {
     let mut listed = bootstrap.members.clone();
     let Some(mut unnamed) = listed.remove("") else { return listed };
+
     for member in &cluster.members {
-        let (own, others): (Vec<Url>, Vec<Url>) =
+        let (matching, others): (Vec<Url>, Vec<Url>) =
             unnamed.into_iter().partition(|url| is_among(url, &member.peer_urls));
         unnamed = others;
-        if !own.is_empty() {
+        if !matching.is_empty() {
             // A name with a line break cannot collide with one from the flags.
-            listed.insert(format!("\n{:x}", member.id), own);
+            listed.insert(format!("\n{:x}", member.id), matching);
         }
     }
+
     if !unnamed.is_empty() {
         listed.insert(String::new(), unnamed);
     }
     listed
 }
 
-fn is_among(url: &Url, theirs: &[String]) -> bool {
-    theirs.iter().filter_map(|other| Url::peer(other).ok()).any(|other| other.same_address(url))
+fn is_among(url: &Url, peer_urls: &[String]) -> bool {
+    peer_urls.iter().filter_map(|other| Url::peer(other).ok()).any(|other| other.same_address(url))
 }
 
 /// Returns the answers that describe a cluster that was already founded.
-fn running(answers: &[ClusterDescription]) -> impl Iterator<Item = &ClusterDescription> {
-    answers.iter().filter(|answer| !answer.members.is_empty())
+fn running(responses: &[ClusterDescription]) -> impl Iterator<Item = &ClusterDescription> {
+    responses.iter().filter(|response| !response.members.is_empty())
 }
 
-fn same_addresses(ours: &[Url], theirs: &[String]) -> bool {
-    let theirs: Vec<Url> = theirs.iter().filter_map(|url| Url::peer(url).ok()).collect();
+fn same_addresses(ours: &[Url], peer_urls: &[String]) -> bool {
+    let peer_urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::peer(url).ok()).collect();
     let within =
         |some: &[Url], all: &[Url]| some.iter().all(|url| all.iter().any(|other| other.same_address(url)));
-    within(ours, &theirs) && within(&theirs, ours)
+    within(ours, &peer_urls) && within(&peer_urls, ours)
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {
@@ -307,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_joins_has_the_id_its_urls_were_given() {
+    fn joining_member_gets_the_id_of_its_peer_urls() {
         let cluster = description(
             5,
             vec![
@@ -316,6 +331,7 @@ mod tests {
                 member(3, "c", C),
             ],
         );
+
         for token in ["t", "etcd-cluster"] {
             let identity = joined(&flags("b", token), std::slice::from_ref(&cluster)).expect("it is listed");
             assert_eq!(
@@ -325,6 +341,7 @@ mod tests {
             assert_eq!(identity.token, "t");
             assert_eq!(identity.first_members.len(), 3);
         }
+
         let refused = joined(&flags("b", "another"), std::slice::from_ref(&cluster));
         assert!(matches!(refused, Err(Error::AnotherToken { .. })), "{refused:?}");
         let returned = joined(&flags("c", "t"), std::slice::from_ref(&cluster));
@@ -339,17 +356,20 @@ mod tests {
         );
         let unnamed = "http://127.0.0.1:2+http://b:2+http://c:3";
         let flags = |unnamed| bootstrap("d", &[("a", A), ("", unnamed), ("d", "http://d:4")], "t");
+
         let identity = joined(&flags(unnamed), std::slice::from_ref(&cluster)).expect("it is listed");
         assert_eq!(identity.member, MemberId(4));
+
         let refused = joined(&flags("http://c:3+http://e:5"), &[cluster]).expect_err("b is missing");
         assert!(refused.to_string().contains("no match found for existing member (2, "), "{refused}");
     }
 
     #[test]
-    fn a_list_that_is_not_the_clusters_is_refused() {
+    fn mismatched_member_list_is_refused() {
         let two = description(5, vec![member(1, "a", A), member(2, "", B)]);
         let refused = joined(&flags("b", "t"), &[two]).expect_err("it names a third");
         assert!(refused.to_string().contains("member count is unequal"), "{refused}");
+
         let elsewhere =
             description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", "http://c:4")]);
         let refused = joined(&flags("b", "t"), &[elsewhere]).expect_err("c is elsewhere");
@@ -357,15 +377,17 @@ mod tests {
             refused.to_string().contains("no match found for existing member (3, http://c:4)"),
             "{refused}"
         );
+
         let refused = joined(&flags("b", "t"), &[description(5, Vec::new())]);
         assert!(matches!(refused, Err(Error::NoAnswer { .. })), "{refused:?}");
-        let here = || vec![member(1, "a", A), member(2, "", B), member(3, "c", C)];
-        let refused = joined(&flags("b", "t"), &[description(5, here()), description(6, here())]);
+
+        let members = || vec![member(1, "a", A), member(2, "", B), member(3, "c", C)];
+        let refused = joined(&flags("b", "t"), &[description(5, members()), description(6, members())]);
         assert!(matches!(refused, Err(Error::AnotherCluster { .. })), "{refused:?}");
     }
 
     #[test]
-    fn who_has_come_furthest_in_the_log_is_believed() {
+    fn join_uses_the_most_recent_membership() {
         let old = description(5, vec![member(1, "a", A), member(3, "c", C)]);
         let mut new = description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", C)]);
         new.applied = 8;
@@ -373,25 +395,30 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_founded_by_members_that_nobody_knows() {
+    fn bootstrap_refuses_known_removed_and_foreign_members() {
         let flags = bootstrap("a", &[("a", A), ("b", B)], "t");
         let identity = flags.founder();
-        let [own, other] = ["a", "b"].map(|name| flags.member_ids()[name].0);
+        let [local_id, other] = ["a", "b"].map(|name| flags.member_ids()[name].0);
         let cluster = identity.cluster.0;
-        let running = |own_name| description(cluster, vec![member(own, own_name, A), member(other, "b", B)]);
+        let running =
+            |local_name| description(cluster, vec![member(local_id, local_name, A), member(other, "b", B)]);
+
         assert_eq!(check_new(&identity, &[]), Ok(()));
         assert_eq!(check_new(&identity, &[description(1, Vec::new())]), Ok(()));
         assert_eq!(check_new(&identity, &[running("")]), Ok(()));
+
         let wiped = check_new(&identity, &[running("a")]).expect_err("it had a log");
         assert!(
             wiped
                 .to_string()
                 .starts_with(&format!("member {} has already been bootstrapped", identity.member))
         );
+
         let foreign = check_new(&identity, &[description(1, vec![member(other, "b", B)])]);
         assert!(matches!(foreign, Err(Error::AnotherCluster { .. })), "{foreign:?}");
-        let mut gone = description(cluster, vec![member(other, "b", B)]);
-        gone.removed = vec![own];
-        assert_eq!(check_new(&identity, &[gone]), Err(Error::Removed(identity.member)));
+
+        let mut after_removal = description(cluster, vec![member(other, "b", B)]);
+        after_removal.removed = vec![local_id];
+        assert_eq!(check_new(&identity, &[after_removal]), Err(Error::Removed(identity.member)));
     }
 }

@@ -54,8 +54,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Applies a command in one call, however long that takes.
-    pub fn apply(&mut self, at: Position, command: &Command) -> Result<(), Fatal> {
-        let mut execution = Execution::new(at, command.clone());
+    pub fn apply(&mut self, position: Position, command: &Command) -> Result<(), Fatal> {
+        let mut execution = Execution::new(position, command.clone());
         while !self.step(&mut execution, &mut { Effort::STEP })? {}
         self.finish(execution);
         Ok(())
@@ -183,6 +183,7 @@ impl<'a> PendingWrites<'a> {
         if place.revision() <= self.base {
             return None;
         }
+
         let record = |&at: &u32| match &self.writes[at as usize] {
             Write::Record { at, bytes } => Some((*at, bytes)),
             Write::DropRecord { .. } | Write::Meta { .. } => None,

@@ -126,7 +126,7 @@ fn stalled_and_trickling_clients_are_cancelled_while_others_wait() {
 }
 
 #[test]
-fn stalled_stream_is_cancelled_later_if_nobody_waits() {
+fn stalled_stream_gets_longer_timeout_without_contention() {
     let budget = budget();
     let client = Client::default();
     let [stalled, slow] = [(); 2].map(|()| Read::on(&budget, &client, 30 * MIB));

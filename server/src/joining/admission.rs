@@ -60,6 +60,7 @@ impl<'a> Admission<'a> {
         let mut delay = DELAY_MIN;
         let grace_ends_ms = self.clock.now_ms() + self.peers.answer_timeout().as_millis() as u64;
         let mut next_log_ms = grace_ends_ms;
+
         loop {
             let mut responses = self.ask().await?;
 
@@ -93,10 +94,10 @@ impl<'a> Admission<'a> {
     /// Asks all members, including those that only the responses name.
     async fn ask(&mut self) -> Result<Responses, Error> {
         loop {
-            let asked = self.members.clone();
+            let queried = self.members.clone();
             let responses = self.send(DescribeRequest::default(), |_| true).await?;
             responses.values().for_each(|response| self.follow_membership(response));
-            if self.members == asked {
+            if self.members == queried {
                 return Ok(responses);
             }
         }
@@ -143,16 +144,16 @@ impl<'a> Admission<'a> {
         request: DescribeRequest,
         selected: impl Fn(u64) -> bool,
     ) -> Result<Responses, Error> {
-        let Identity { cluster, member: own, origin, .. } = *self.identity;
+        let Identity { cluster, member: local_id, origin, .. } = *self.identity;
         let mut calls = Vec::new();
         for (&id, urls) in &self.members {
-            if id != own.0 && selected(id) {
+            if id != local_id.0 && selected(id) {
                 let call = describe(urls, request.clone(), self.net, self.peers.answer_timeout());
                 calls.push(async move { Some((id, call.await?)) });
             }
         }
 
-        let incarnation = self.peers.incarnations().known().borrow().get(&own.0).copied();
+        let incarnation = self.peers.incarnations().known().borrow().get(&local_id.0).copied();
         let mut responses = Responses::new();
         for (id, response) in join_all(calls).await.into_iter().flatten() {
             if origin == Origin::Founded {

@@ -30,25 +30,25 @@ pub async fn open_incarnations(
     claimed: bool,
     random: u64,
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
-    let own = peers.own();
+    let local_id = peers.own();
     let failed = |error: io::Error| Error::Storage { dir: dir.to_owned(), reason: error.to_string() };
-    let mut table = incarnations::load(&*disk, dir, peers.cluster(), own).map_err(failed)?;
+    let mut table = incarnations::load(&*disk, dir, peers.cluster(), local_id).map_err(failed)?;
 
-    let has_incarnation = table.contains_key(&own.0);
+    let has_incarnation = table.contains_key(&local_id.0);
     let is_used = wal.state().last.is_some() || wal.vote().is_some_and(|vote| vote.term > 0);
-    let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != own.0);
+    let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != local_id.0);
     if is_new_log && (store.applied().is_some() || claimed && has_incarnation) {
-        return Err(Error::LogLost(own));
+        return Err(Error::LogLost(local_id));
     }
 
     if is_new_log || !has_incarnation {
-        table.insert(own.0, random);
-        incarnations::save(&*disk, dir, peers.cluster(), own, &table).map_err(failed)?;
+        table.insert(local_id.0, random);
+        incarnations::save(&*disk, dir, peers.cluster(), local_id, &table).map_err(failed)?;
     }
     if is_new_log {
         // To Raft, a vote of term 0 is the same as none. It tells an unused log from a lost one.
         let (done, saved) = oneshot::channel();
-        let vote = Vote { term: 0, node: own.0, committed: false };
+        let vote = Vote { term: 0, node: local_id.0, committed: false };
         wal.save_vote(vote, move |outcome| drop(done.send(outcome)));
         saved.await.map_err(io::Error::other).flatten().map_err(failed)?;
     }
@@ -70,9 +70,9 @@ pub async fn open_incarnations(
 
 async fn save(peers: &Peers, disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<()> {
     let cluster = peers.cluster();
-    let own = peers.own();
+    let local_id = peers.own();
     let table = peers.incarnations().known().borrow().clone();
-    let write = move || incarnations::save(&*disk, &dir, cluster, own, &table).map(|()| table);
+    let write = move || incarnations::save(&*disk, &dir, cluster, local_id, &table).map(|()| table);
 
     let saved = simulation::blocking(write).await.map_err(io::Error::other)??;
     peers.incarnations().set_durable(saved);

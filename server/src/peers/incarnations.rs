@@ -57,9 +57,9 @@ pub struct Incarnations {
 
 impl Incarnations {
     /// Creates an empty table that refuses nothing until [`Incarnations::restore`] is called.
-    pub fn new(own: MemberId) -> Incarnations {
+    pub fn new(local_id: MemberId) -> Incarnations {
         Incarnations {
-            own,
+            own: local_id,
             stage: watch::Sender::new(Stage::Admitted),
             known: watch::Sender::default(),
             durable: watch::Sender::default(),
@@ -113,8 +113,8 @@ impl Incarnations {
 
     /// Decides whether to serve a call that came with this value of [`HEADER`].
     pub fn check_call(&self, caller: MemberId, header: Option<&[u8]>) -> Result<(), Refusal> {
-        let theirs = str::from_utf8(header.unwrap_or_default()).ok().and_then(incarnations::parse);
-        self.merge(caller, &theirs.ok_or(Refusal::Malformed)?)?;
+        let peer_table = str::from_utf8(header.unwrap_or_default()).ok().and_then(incarnations::parse);
+        self.merge(caller, &peer_table.ok_or(Refusal::Malformed)?)?;
 
         match self.stage() {
             Stage::Admitted => Ok(()),
@@ -124,15 +124,15 @@ impl Incarnations {
     }
 
     /// Adopts the entries of a peer's table: all of them, or none if one conflicts.
-    pub fn merge(&self, peer: MemberId, theirs: &Table) -> Result<(), Refusal> {
+    pub fn merge(&self, peer: MemberId, peer_table: &Table) -> Result<(), Refusal> {
         let mut conflicts = Vec::new();
         self.known.send_if_modified(|known| {
-            let differs = |member: &u64| known.get(member).is_some_and(|ours| *ours != theirs[member]);
-            conflicts.extend(theirs.keys().copied().filter(differs));
+            let differs = |member: &u64| known.get(member).is_some_and(|ours| *ours != peer_table[member]);
+            conflicts.extend(peer_table.keys().copied().filter(differs));
 
             let before = known.len();
             if conflicts.is_empty() {
-                known.extend(theirs.iter().take(ENTRIES_MAX.saturating_sub(before)));
+                known.extend(peer_table.iter().take(ENTRIES_MAX.saturating_sub(before)));
             }
             known.len() > before
         });
@@ -141,6 +141,7 @@ impl Incarnations {
             self.set_stage(Stage::Refused);
             return Err(Refusal::Conflict(self.own));
         }
+
         let Some(&member) = conflicts.first() else { return Ok(()) };
         if self.reported.lock().insert(member) {
             tracing::error!(

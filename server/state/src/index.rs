@@ -188,6 +188,7 @@ impl Index {
         if let Some(record) = newest.record.get() {
             return Ok(record.clone());
         }
+
         let record = must_have(records, newest.place())?;
         if !newest.is_tombstone() {
             self.cache.keep(&newest.record, &record);
@@ -224,6 +225,7 @@ impl Index {
         } else if internal {
             self.internal_history_bytes += size;
         }
+
         let Some((shared, history)) = self.keys.get_mut(key) else {
             if !tombstone {
                 newest.record = self.cache.admit(record);
@@ -233,26 +235,29 @@ impl Index {
             self.counts.added(key, place, &self.keys);
             return (shared, None);
         };
+
         if tombstone {
             self.cache.forget(&history.newest.record);
         } else {
             newest.record = self.cache.replace(&history.newest.record, record);
         }
-        let before = std::mem::replace(&mut history.newest, newest);
-        if before.is_tombstone() != tombstone {
+
+        let previous = std::mem::replace(&mut history.newest, newest);
+        if previous.is_tombstone() != tombstone {
             self.counts.toggled(key, place);
         }
-        if !before.is_tombstone() {
+        if !previous.is_tombstone() {
             self.live_keys -= 1;
-            let size = u64::from(before.size) + PLACE_BYTES;
+            let size = u64::from(previous.size) + PLACE_BYTES;
             self.live_bytes -= size;
             if internal {
                 self.internal_history_bytes += size;
             }
         }
-        let sub_and_tombstone = before.sub << 1 | u32::from(before.is_tombstone());
-        history.older.push(Past { main: before.main, sub_and_tombstone, size: before.size });
-        (shared.clone(), Some(before))
+
+        let sub_and_tombstone = previous.sub << 1 | u32::from(previous.is_tombstone());
+        history.older.push(Past { main: previous.main, sub_and_tombstone, size: previous.size });
+        (shared.clone(), Some(previous))
     }
 
     /// Removes what no read at a key's floor or later needs, for up to `keys_max` keys of the interval,
@@ -270,7 +275,7 @@ impl Index {
         let mut walked = 0;
         let mut dropped = Vec::new();
         let mut internal_bytes = 0;
-        let mut gone = Vec::new();
+        let mut removed_keys = Vec::new();
 
         let last = self.keys.visit_mut((start, end), |key, history| {
             if walked == keys_max {
@@ -284,7 +289,7 @@ impl Index {
             let newest = &history.newest;
             if is_swept && newest.is_tombstone() && newest.main < compacted.0 {
                 dropped.push((newest.place(), newest.size));
-                gone.push(key.clone());
+                removed_keys.push(key.clone());
             }
             if is_internal(key) {
                 internal_bytes += bytes(&dropped[dropped_before..]);
@@ -292,7 +297,7 @@ impl Index {
             is_swept
         });
 
-        for key in &gone {
+        for key in &removed_keys {
             self.keys.remove(key);
             self.counts.removed(key);
         }

@@ -15,7 +15,7 @@ const RECORD_OVERHEAD: usize = 64;
 /// never need. The first read of any other record costs a lookup in the store.
 const UNREAD_SHARE: usize = 64;
 
-/// A record in the cache, or the place where a reader will put it.
+/// A record in the cache, or the slot where a reader will put it.
 #[derive(Clone, Debug, Default)]
 pub struct CachedRecord(OnceLock<Bytes>);
 
@@ -43,39 +43,39 @@ impl RecordCache {
         RecordCache { used: AtomicUsize::new(0), bytes_max }
     }
 
-    /// Returns the place for a key's new record, which contains it if there is room.
+    /// Returns the slot for a key's new record, which contains it if there is room.
     pub fn admit(&self, record: Bytes) -> CachedRecord {
-        let place = CachedRecord::default();
-        self.fill(&place, record, self.bytes_max / UNREAD_SHARE);
-        place
+        let slot = CachedRecord::default();
+        self.fill(&slot, record, self.bytes_max / UNREAD_SHARE);
+        slot
     }
 
-    /// Does the same for a record that replaces `before`, whose memory it may use.
-    pub fn replace(&self, before: &CachedRecord, record: Bytes) -> CachedRecord {
-        let Some(replaced) = before.get() else { return self.admit(record) };
+    /// Does the same for a record that replaces `previous`, whose memory it may use.
+    pub fn replace(&self, previous: &CachedRecord, record: Bytes) -> CachedRecord {
+        let Some(replaced) = previous.get() else { return self.admit(record) };
         self.release(replaced);
-        let place = CachedRecord::default();
-        self.fill(&place, record, self.bytes_max);
-        place
+        let slot = CachedRecord::default();
+        self.fill(&slot, record, self.bytes_max);
+        slot
     }
 
     /// Frees the memory of a deleted record.
-    pub fn forget(&self, before: &CachedRecord) {
-        if let Some(record) = before.get() {
+    pub fn forget(&self, previous: &CachedRecord) {
+        if let Some(record) = previous.get() {
             self.release(record);
         }
     }
 
     /// Keeps a record that was just read from the store, if there is room.
-    pub fn keep(&self, place: &CachedRecord, record: &Bytes) {
-        self.fill(place, record.clone(), self.bytes_max);
+    pub fn keep(&self, slot: &CachedRecord, record: &Bytes) {
+        self.fill(slot, record.clone(), self.bytes_max);
     }
 
-    fn fill(&self, place: &CachedRecord, record: Bytes, bytes_max: usize) {
+    fn fill(&self, slot: &CachedRecord, record: Bytes, bytes_max: usize) {
         let cost = cost(&record);
         let used = self.used.fetch_add(cost, Ordering::Relaxed) + cost;
         // Another reader may have been faster.
-        if used > bytes_max || place.0.set(record).is_err() {
+        if used > bytes_max || slot.0.set(record).is_err() {
             self.used.fetch_sub(cost, Ordering::Relaxed);
         }
     }
@@ -114,29 +114,29 @@ mod tests {
     }
 
     #[test]
-    fn unread_records_fill_a_part_and_read_ones_the_rest() {
+    fn unread_records_use_only_a_share_of_the_cache() {
         let cache = RecordCache::new(3 * UNREAD_SHARE * COST);
         let written: Vec<CachedRecord> = (0..5).map(|_| cache.admit(RECORD)).collect();
-        let kept = |places: &[CachedRecord]| places.iter().filter(|place| place.get().is_some()).count();
+        let kept = |slots: &[CachedRecord]| slots.iter().filter(|slot| slot.get().is_some()).count();
         assert_eq!((kept(&written), used(&cache)), (3, 3 * COST));
 
-        written.iter().for_each(|place| cache.keep(place, &RECORD));
+        written.iter().for_each(|slot| cache.keep(slot, &RECORD));
         assert_eq!((kept(&written), used(&cache)), (5, 5 * COST), "each counts once");
         let next = cache.replace(&written[4], RECORD);
-        assert!(next.get().is_some(), "what was read stays in memory when it is written");
+        assert!(next.get().is_some(), "a cached record stays cached when it is overwritten");
         assert_eq!(used(&cache), 5 * COST);
 
         cache.forget(&next);
-        written[..4].iter().for_each(|place| cache.forget(place));
+        written[..4].iter().for_each(|slot| cache.forget(slot));
         assert_eq!(used(&cache), 0);
     }
 
     #[test]
-    fn nothing_exceeds_the_limit() {
+    fn cache_stays_within_its_limit() {
         let cache = RecordCache::new(2 * COST);
-        let places: Vec<CachedRecord> = (0..3).map(|_| cache.admit(RECORD)).collect();
-        places.iter().for_each(|place| cache.keep(place, &RECORD));
-        assert!(places[1].get().is_some() && places[2].get().is_none());
+        let slots: Vec<CachedRecord> = (0..3).map(|_| cache.admit(RECORD)).collect();
+        slots.iter().for_each(|slot| cache.keep(slot, &RECORD));
+        assert!(slots[1].get().is_some() && slots[2].get().is_none());
         assert_eq!(used(&cache), 2 * COST);
     }
 }

@@ -364,12 +364,12 @@ pub(crate) fn check_revision(request: &RangeRequest, machine: &Machine) -> Resul
     let floor = || machine.floor(&Interval::new(&request.key, &request.range_end));
     match request.revision {
         0 => Ok(()),
-        asked if asked > machine.revision().0 => Err(Refusal::FutureRevision),
-        asked if asked < floor().0 => Err(Refusal::Compacted),
+        revision if revision > machine.revision().0 => Err(Refusal::FutureRevision),
+        revision if revision < floor().0 => Err(Refusal::Compacted),
         _ => Ok(()),
     }
 }
 
 pub(crate) fn decode(record: Bytes) -> Result<KeyValue, Fatal> {
-    KeyValue::decode(record).map_err(|error| Fatal(format!("a record in the store does not decode: {error}")))
+    KeyValue::decode(record).map_err(|error| Fatal(format!("cannot decode a record in the store: {error}")))
 }
