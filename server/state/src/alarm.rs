@@ -22,12 +22,13 @@ type Outcome = (Vec<AlarmMember>, Vec<Effect>, Vec<Write>);
 impl Alarms {
     /// Returns the raised alarms of `member` (0 for any) and of kind `alarm` (`None` for any).
     pub fn list(&self, member: u64, alarm: AlarmType) -> Vec<AlarmMember> {
-        let wanted = |&&(kind, id): &&(i32, u64)| {
+        let matches = |&&(kind, id): &&(i32, u64)| {
             (member == 0 || id == member) && (alarm == AlarmType::None || kind == alarm as i32)
         };
+
         self.raised
             .iter()
-            .filter(wanted)
+            .filter(matches)
             .map(|&(alarm, member_id)| AlarmMember { member_id, alarm })
             .collect()
     }
@@ -37,13 +38,14 @@ impl Alarms {
     }
 
     /// Checks whether the raised alarms allow a command. `NOSPACE` refuses commands that make the
-    /// store larger, except the server's `own`, such as the entry that passes on a released lock.
+    /// store larger, unless `is_exempt`, as for the entry that hands over a released lock.
     /// `CORRUPT` refuses all commands that read or write keys or leases.
-    pub(crate) fn permit(&self, operation: &Operation, own: bool) -> Result<(), Refusal> {
+    pub(crate) fn permit(&self, operation: &Operation, is_exempt: bool) -> Result<(), Refusal> {
         if self.raised.is_empty() {
             return Ok(());
         }
-        let (grows, touches) = match operation {
+
+        let (grows, accesses_data) = match operation {
             Operation::Put(_) => (true, true),
             Operation::Txn(txn) => (puts(txn), true),
             Operation::LeaseGrant(_) => (true, true),
@@ -59,10 +61,11 @@ impl Alarms {
             | Operation::LevelRaise(_)
             | Operation::AuthChange(_) => (false, false),
         };
-        if touches && self.is_raised(AlarmType::Corrupt) {
+
+        if accesses_data && self.is_raised(AlarmType::Corrupt) {
             return Err(Refusal::Corrupt);
         }
-        if grows && !own && self.is_raised(AlarmType::Nospace) {
+        if grows && !is_exempt && self.is_raised(AlarmType::Nospace) {
             return Err(Refusal::NoSpace);
         }
         Ok(())
@@ -73,10 +76,12 @@ impl Alarms {
         if alarm == AlarmType::None {
             return Outcome::default();
         }
+
         let raised = AlarmMember { member_id: member, alarm: alarm as i32 };
         if !self.raised.insert((alarm as i32, member)) {
             return (vec![raised], Vec::new(), Vec::new());
         }
+
         let key = stored::alarm_key(member, alarm as i32);
         let write = Write::Meta { key, value: Some(Bytes::from(raised.encode_to_vec())) };
         (vec![raised], vec![Effect::AlarmRaised(raised)], vec![write])
@@ -84,6 +89,7 @@ impl Alarms {
 
     pub(crate) fn clear(&mut self, member: u64, alarm: AlarmType) -> Outcome {
         let cleared = self.list(member, alarm);
+
         let mut effects = Vec::new();
         let mut writes = Vec::new();
         for alarm in &cleared {

@@ -67,8 +67,8 @@ pub enum Response {
     Level(u32),
 }
 
-/// Result of one command: the answer for the caller, the store's revision after it, and what other
-/// components must process.
+/// Result of one command: the response for the caller, the store's revision after it, and what
+/// other components must process.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
     pub answer: Result<Response, Refusal>,

@@ -1,5 +1,5 @@
-//! Users, roles and permissions, with etcd's rules. They are replicated, so every member judges a
-//! command alike, at the same place in the log.
+//! Users, roles and permissions, with etcd's rules. They are replicated, so every member authorizes
+//! a command in the same way, at the same log position.
 //!
 //! | file       | content                                                              |
 //! |------------|----------------------------------------------------------------------|
@@ -13,8 +13,8 @@
 //!
 //! Every change of users or roles raises the *revision*, which is not the store's. A caller states
 //! the revision at which it was authenticated, and a user remembers the one at which it was added
-//! or last changed its password. If the caller's is lower, its token is void. So a token ends with
-//! its password or its user, and no other change affects it.
+//! or last changed its password. If the caller's is lower, its token is invalid. So a token ends
+//! with its password or its user, and no other change affects it.
 
 mod access;
 mod changes;
@@ -53,7 +53,7 @@ impl fmt::Debug for Secret {
 pub struct Auth {
     enabled: bool,
     revision: u64,
-    /// Revision at which authentication was last disabled. Earlier tokens are void.
+    /// Revision at which authentication was last disabled. Earlier tokens are invalid.
     disabled_at: u64,
     signing_key: Secret,
     users: BTreeMap<String, User>,
@@ -138,12 +138,13 @@ impl Auth {
     /// Returns what the author may do. `None` stands for the cluster itself.
     ///
     /// # Errors
-    /// The author's token or certificate is void.
+    /// The author's token or certificate is invalid.
     pub fn access(&self, author: Option<&Author>) -> Result<Access<'_>, AuthRefusal> {
         let Some(author) = author.filter(|_| self.enabled) else { return Ok(Access::Full) };
         if author.user.is_empty() && author.auth_revision != BY_CERTIFICATE {
             return Ok(Access::Anonymous);
         }
+
         let Some((name, user)) = self.users.get_key_value(&author.user) else {
             return Err(match author.auth_revision {
                 BY_CERTIFICATE => AuthRefusal::PermissionDenied,
@@ -153,6 +154,7 @@ impl Auth {
         if author.auth_revision < user.credential.max(self.disabled_at) {
             return Err(AuthRefusal::InvalidToken);
         }
+
         Ok(if user.roles.contains(ROOT) { Access::Full } else { Access::Limited(name, &user.rights) })
     }
 

@@ -32,7 +32,7 @@ pub enum Previous {
     /// The key did not exist.
     Nothing,
     Record(Bytes),
-    /// The key existed, but its record is not in memory. Read it from this place.
+    /// The key existed, but its record is not in memory. Read it from the store.
     At(Place),
 }
 
@@ -41,6 +41,7 @@ impl Event {
     /// revision.
     pub fn key_value(&self) -> mvccpb::KeyValue {
         use prost::Message;
+
         if self.place.tombstone {
             let key = Bytes::copy_from_slice(&self.key);
             return mvccpb::KeyValue { key, mod_revision: self.place.main, ..Default::default() };

@@ -1,5 +1,5 @@
 //! The user who made a change, which is kept in the change's record. The field follows those of
-//! etcd's message, so whoever decodes a record as a `KeyValue` skips it.
+//! etcd's message, so decoding a record as a `KeyValue` skips it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,9 +13,12 @@ pub(crate) fn record(kv: &KeyValue, user: &str) -> Bytes {
     if user.is_empty() {
         return Bytes::from(kv.encode_to_vec());
     }
+
     let changed_by = ChangedBy { user: user.to_owned() };
     let mut record = Vec::with_capacity(kv.encoded_len() + changed_by.encoded_len());
-    kv.encode(&mut record).and_then(|()| changed_by.encode(&mut record)).expect("a vector grows");
+    kv.encode(&mut record)
+        .and_then(|()| changed_by.encode(&mut record))
+        .expect("encoding into a Vec cannot fail");
     Bytes::from(record)
 }
 
@@ -23,7 +26,7 @@ pub(crate) fn record(kv: &KeyValue, user: &str) -> Bytes {
 pub fn user(record: &[u8]) -> Result<String, Fatal> {
     match ChangedBy::decode(record) {
         Ok(changed_by) => Ok(changed_by.user),
-        Err(error) => Err(Fatal(format!("a record in the store does not decode: {error}"))),
+        Err(error) => Err(Fatal(format!("cannot decode a record in the store: {error}"))),
     }
 }
 
@@ -38,10 +41,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcds_programs_do_not_see_the_user() {
+    fn user_is_invisible_to_key_value_decoders() {
         let kv = KeyValue { key: "a".into(), value: "b".into(), version: 1, ..KeyValue::default() };
         let plain = record(&kv, "");
         let extended = record(&kv, "app");
+
         assert_eq!(user(&plain), Ok(String::new()));
         assert_eq!(user(&extended), Ok("app".to_owned()));
         assert_eq!(KeyValue::decode(extended.clone()), Ok(kv));

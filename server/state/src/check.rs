@@ -55,19 +55,20 @@ pub fn txn(request: &TxnRequest, operations_max: usize) -> Checked {
 }
 
 fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> Checked {
-    let most = request.compare.len().max(request.success.len()).max(request.failure.len());
-    if most > operations_max || depth_max == 0 {
+    let count = request.compare.len().max(request.success.len()).max(request.failure.len());
+    if count > operations_max || depth_max == 0 {
         return Err(Refusal::TooManyOperations);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Refusal::KeyNotProvided);
     }
+
     for op in request.success.iter().chain(&request.failure) {
         match &op.request {
             Some(Request::RequestRange(request)) => range(request)?,
             Some(Request::RequestPut(request)) => put(request)?,
             Some(Request::RequestDeleteRange(request)) => delete_range(request)?,
-            Some(Request::RequestTxn(request)) => operations(request, operations_max - most, depth_max - 1)?,
+            Some(Request::RequestTxn(request)) => operations(request, operations_max - count, depth_max - 1)?,
             None => return Err(Refusal::KeyNotFound),
         }
     }
@@ -87,30 +88,32 @@ impl<'a> Touched<'a> {
     /// then this level's puts. The two branches of a nested transaction may put the same key,
     /// because only one of them runs.
     fn by(branch: &'a [RequestOp]) -> Result<Touched<'a>, Refusal> {
-        let mut touched = Touched::default();
+        let mut writes = Touched::default();
         for op in branch {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-                touched.deletes.add(&delete.key, &delete.range_end);
+                writes.deletes.add(&delete.key, &delete.range_end);
             }
         }
+
         for op in branch {
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                let then = Touched::by(&nested.success)?;
-                let otherwise = Touched::by(&nested.failure)?;
-                let either: BTreeSet<&[u8]> = then.puts.union(&otherwise.puts).copied().collect();
-                for key in either {
-                    touched.put(key)?;
+                let success = Touched::by(&nested.success)?;
+                let failure = Touched::by(&nested.failure)?;
+                let puts: BTreeSet<&[u8]> = success.puts.union(&failure.puts).copied().collect();
+                for key in puts {
+                    writes.put(key)?;
                 }
-                touched.deletes.add_all(then.deletes);
-                touched.deletes.add_all(otherwise.deletes);
+                writes.deletes.add_all(success.deletes);
+                writes.deletes.add_all(failure.deletes);
             }
         }
+
         for op in branch {
             if let Some(Request::RequestPut(put)) = &op.request {
-                touched.put(&put.key)?;
+                writes.put(&put.key)?;
             }
         }
-        Ok(touched)
+        Ok(writes)
     }
 
     fn put(&mut self, key: &'a [u8]) -> Checked {
@@ -148,13 +151,15 @@ impl<'a> Deletes<'a> {
     }
 
     fn add_range(&mut self, mut start: &'a [u8], mut end: &'a [u8]) {
-        while let Some((&near, &until)) = self.ranges.range(..=end).next_back() {
-            if until < start {
+        while let Some((&other_start, &other_end)) = self.ranges.range(..=end).next_back() {
+            if other_end < start {
                 break;
             }
-            self.ranges.remove(near);
-            (start, end) = (start.min(near), end.max(until));
+            self.ranges.remove(other_start);
+            start = start.min(other_start);
+            end = end.max(other_end);
         }
+
         self.ranges.insert(start, end);
     }
 

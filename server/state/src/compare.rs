@@ -85,7 +85,8 @@ impl Comparison {
             }
         }
 
-        // The numbers of a missing key are 0. No comparison of its value holds, not even "not equal".
+        // The numbers of a missing key are 0. No comparison of its value holds, not even "not
+        // equal".
         let holds_if_missing =
             || compare.target() != CompareTarget::Value && holds(compare, &KeyValue::default());
         Ok(Some(self.found || holds_if_missing()))
@@ -100,15 +101,16 @@ impl Comparison {
         records: &dyn Records,
         effort: &mut Effort,
     ) -> Result<Option<KeyValue>, Fatal> {
-        let Some((place, size)) = history.value_before(self.until) else { return Ok(None) };
+        let Some((record_id, size)) = history.value_before(self.until) else { return Ok(None) };
+
         let newest = history.newest();
-        let is_newest = newest.place() == place;
+        let is_newest = newest.place() == record_id;
         if is_newest && compare.target() != CompareTarget::Value {
             return Ok(Some(newest.without_value(&[])));
         }
 
         effort.spend(effort::of_record(size as usize, is_newest && newest.record.get().is_some()));
-        let record = if is_newest { index.record(history, records)? } else { must_have(records, place)? };
+        let record = if is_newest { index.record(history, records)? } else { must_have(records, record_id)? };
         decode(record).map(Some)
     }
 }

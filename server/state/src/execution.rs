@@ -52,8 +52,8 @@ pub struct Finished {
 }
 
 impl Execution {
-    pub fn new(at: Position, command: Command) -> Execution {
-        Execution { at, command, phase: Phase::Start }
+    pub fn new(position: Position, command: Command) -> Execution {
+        Execution { at: position, command, phase: Phase::Start }
     }
 
     /// Continues until the effort is spent. Returns true when the command is ready to be finished.
@@ -111,7 +111,8 @@ impl Execution {
     }
 
     fn dispatch(&mut self, machine: &mut Machine, effort: &mut Effort) -> Result<Phase, Fatal> {
-        let operation = self.command.operation.take().expect("a command without one was refused");
+        let operation =
+            self.command.operation.take().expect("authorize refuses a command without an operation");
         let author = self.command.author.as_ref();
         let is_internal = author.is_none() || self.command.claims.is_some();
         let is_exempt = is_internal && machine.level() >= level::INTERNAL_HISTORY;
@@ -125,7 +126,7 @@ impl Execution {
             Operation::DeleteRange(delete) => Ok(Plan::delete_range(delete)),
             Operation::LeaseRevoke(revoke) => Plan::revoke(revoke.id, machine),
             Operation::LeaseExpire(expire) => {
-                // An expiry is no user's change.
+                // An expiry is not attributed to any user.
                 self.command.author = None;
                 Ok(Plan::expire(&expire, self.at, machine))
             }
@@ -151,11 +152,11 @@ impl Machine {
     /// Applies one committed command in a single call. A refused command changes nothing.
     pub fn apply(
         &mut self,
-        at: Position,
+        position: Position,
         command: &Command,
         records: &dyn Records,
     ) -> Result<Applied, Fatal> {
-        let mut execution = Execution::new(at, command.clone());
+        let mut execution = Execution::new(position, command.clone());
         execution.step(self, records, &mut { Effort::UNLIMITED })?;
 
         let Finished { applied, commit, .. } = execution.finish();

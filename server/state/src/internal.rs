@@ -43,7 +43,8 @@ pub fn is_internal(key: &[u8]) -> bool {
 
 /// Prefixes of the records of sessions, which belong to the session's owner alone.
 const SESSIONS: [&[u8]; 4] = [b"/_tenure/session/", b"/_tenure/opened/", b"/_tenure/slot/", NOTICES];
-/// Prefix of the keys that are written, with a session's lease, when its owner must learn of a change.
+/// Prefix of the keys that are written, with a session's lease, when its owner must learn of a
+/// change.
 pub const NOTICES: &[u8] = b"/_tenure/notice/";
 
 /// Returns whether the key is a record of a session. All other internal keys on a session's lease
@@ -125,26 +126,23 @@ impl Machine {
     ) -> (Vec<Write>, Option<Key>) {
         let Floors { all, internal } = self.floors();
         let floors = Floors { all: floors.all.min(all), internal: floors.internal.min(internal) };
+
         let (dropped, last) = self.index_mut().sweep(floors, interval, from, keys_max);
         (dropped.into_iter().map(|at| Write::DropRecord { at }).collect(), last)
     }
 
     /// Removes the history of internal keys before `revision`.
     pub(crate) fn compact_internal(&mut self, revision: Revision) -> Applied {
-        let refusal = match () {
-            () if revision <= self.floors().internal => Refusal::Compacted,
-            () if revision > self.revision() => Refusal::FutureRevision,
-            () => {
-                self.set_internal_floor(revision);
-                return Applied {
-                    answer: Ok(Response::Compacted { physical: false }),
-                    revision: self.revision(),
-                    effects: vec![Effect::InternalCompacted { revision }],
-                    writes: vec![floor_write(revision)],
-                };
-            }
-        };
-        Applied { answer: Err(refusal), revision: self.revision(), effects: Vec::new(), writes: Vec::new() }
+        if revision <= self.floors().internal {
+            return self.refused(Refusal::Compacted);
+        }
+        if revision > self.revision() {
+            return self.refused(Refusal::FutureRevision);
+        }
+
+        self.set_internal_floor(revision);
+        let effects = vec![Effect::InternalCompacted { revision }];
+        self.granted(Response::Compacted { physical: false }, effects, vec![floor_write(revision)])
     }
 }
 
@@ -154,22 +152,24 @@ mod tests {
     use crate::interval::prefix_end;
 
     #[test]
-    fn an_interval_holds_internal_keys_alone_or_with_others_or_none() {
+    fn intervals_are_classified_by_internal_keys() {
         assert_eq!(prefix_end(PREFIX), END);
-        let told = |key: &[u8], end: &[u8]| {
+
+        let classify = |key: &[u8], end: &[u8]| {
             let interval = Interval::new(key, end);
             (within(&interval), meets(&interval))
         };
-        assert_eq!(told(b"/_tenure/lock/a", b""), (true, true));
-        assert_eq!(told(PREFIX, END), (true, true));
-        assert_eq!(told(b"/_tenure/lock/", b"/_tenure/lock0"), (true, true));
-        assert_eq!(told(b"/", b"0"), (false, true));
-        assert_eq!(told(b"", b"\0"), (false, true));
-        assert_eq!(told(b"/_tenure/z", b"\0"), (false, true));
-        assert_eq!(told(b"a", b"b"), (false, false));
-        assert_eq!(told(b"0", b"\0"), (false, false));
-        assert_eq!(told(b"/", PREFIX), (false, false));
-        assert_eq!(told(END, b"z"), (false, false));
-        assert_eq!(told(b"/_tenure", b""), (false, false));
+
+        assert_eq!(classify(b"/_tenure/lock/a", b""), (true, true));
+        assert_eq!(classify(PREFIX, END), (true, true));
+        assert_eq!(classify(b"/_tenure/lock/", b"/_tenure/lock0"), (true, true));
+        assert_eq!(classify(b"/", b"0"), (false, true));
+        assert_eq!(classify(b"", b"\0"), (false, true));
+        assert_eq!(classify(b"/_tenure/z", b"\0"), (false, true));
+        assert_eq!(classify(b"a", b"b"), (false, false));
+        assert_eq!(classify(b"0", b"\0"), (false, false));
+        assert_eq!(classify(b"/", PREFIX), (false, false));
+        assert_eq!(classify(END, b"z"), (false, false));
+        assert_eq!(classify(b"/_tenure", b""), (false, false));
     }
 }

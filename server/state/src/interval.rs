@@ -26,7 +26,7 @@ impl Interval {
 
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
-            Interval::Key(own) => **own == *key,
+            Interval::Key(single) => **single == *key,
             Interval::Range(start, end) => **start <= *key && *key < **end,
             Interval::From(start) => **start <= *key,
         }

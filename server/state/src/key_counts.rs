@@ -33,24 +33,24 @@ struct Block {
     live: usize,
     /// No key of the block was created or deleted after this change.
     changed: Place,
-    /// Numbers of live keys before earlier places, as counted by recent reads.
+    /// Numbers of live keys before earlier record ids, as counted by recent reads.
     earlier: Mutex<Vec<(Place, usize)>>,
 }
 
 impl KeyCounts {
-    /// Records that the change at `place` created or deleted a key of the index.
-    pub fn toggled(&mut self, key: &[u8], place: Place) {
+    /// Records that the change at `record_id` created or deleted a key of the index.
+    pub fn toggled(&mut self, key: &[u8], record_id: Place) {
         let (_, block) = self.block_of(key);
-        block.changed = place;
-        block.live = if place.tombstone { block.live - 1 } else { block.live + 1 };
+        block.changed = record_id;
+        block.live = if record_id.tombstone { block.live - 1 } else { block.live + 1 };
     }
 
-    /// Records that the change at `place` added a key to `keys`.
-    pub fn added(&mut self, key: &[u8], place: Place, keys: &KeyMap<History>) {
+    /// Records that the change at `record_id` added a key to `keys`.
+    pub fn added(&mut self, key: &[u8], record_id: Place, keys: &KeyMap<History>) {
         let (start, block) = self.block_of(key);
-        block.changed = place;
+        block.changed = record_id;
         block.keys += 1;
-        block.live += usize::from(!place.tombstone);
+        block.live += usize::from(!record_id.tombstone);
         if block.keys < BLOCK_KEYS_MAX {
             return;
         }
@@ -62,8 +62,8 @@ impl KeyCounts {
         let middle = middle.clone();
         drop(walk);
 
-        let upper = Block::new(block.keys - half, block.live - live, place);
-        *block = Block::new(half, live, place);
+        let upper = Block::new(block.keys - half, block.live - live, record_id);
+        *block = Block::new(half, live, record_id);
         self.0.insert(middle, upper);
     }
 
@@ -82,36 +82,36 @@ impl KeyCounts {
         }
     }
 
-    /// Counts the keys of a span that existed just before `place`, until the effort is spent.
+    /// Counts the keys of a span that existed just before `record_id`, until the effort is spent.
     /// Returns their number and the part of the span that is left.
     pub fn count(
         &self,
         keys: &KeyMap<History>,
         span: &Span,
-        place: Place,
+        record_id: Place,
         effort: &mut Effort,
     ) -> (usize, Option<Span>) {
         let walk = |start: &[u8], end: Option<&[u8]>, effort: &mut Effort| {
             let histories = keys.range((Included(start), end.map_or(Unbounded, Excluded)));
             let histories = histories.inspect(|_| effort.spend(effort::VISIT));
-            histories.filter(|(_, history)| history.value_before(place).is_some()).count()
+            histories.filter(|(_, history)| history.value_before(record_id).is_some()).count()
         };
 
         let mut count = 0;
         let mut start = &span.start[..];
         // The block that begins at `start`, unless that is the span's own start.
-        let mut whole: Option<&Block> = None;
+        let mut full_block: Option<&Block> = None;
         for (end, next) in self.0.range::<[u8], _>(span.bounds()) {
             effort.spend(1);
-            count += match whole {
-                Some(block) => block.live_before(place, || walk(start, Some(end), effort)),
+            count += match full_block {
+                Some(block) => block.live_before(record_id, || walk(start, Some(end), effort)),
                 None => walk(start, Some(end), effort),
             };
-            if effort.is_spent() && whole.is_some() {
+            if effort.is_spent() && full_block.is_some() {
                 return (count, Span::new(end.to_vec().into(), span.end.clone()));
             }
             start = end;
-            whole = Some(next);
+            full_block = Some(next);
         }
 
         (count + walk(start, span.end.as_deref(), effort), None)
@@ -128,19 +128,19 @@ impl Block {
         Block { keys, live, changed, earlier: Mutex::default() }
     }
 
-    fn live_before(&self, place: Place, walk: impl FnOnce() -> usize) -> usize {
-        if self.changed < place {
+    fn live_before(&self, record_id: Place, walk: impl FnOnce() -> usize) -> usize {
+        if self.changed < record_id {
             return self.live;
         }
 
         let mut earlier = self.earlier.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, live)) = earlier.iter().find(|(counted, _)| *counted == place) {
+        if let Some((_, live)) = earlier.iter().find(|(counted, _)| *counted == record_id) {
             return *live;
         }
 
         let live = walk();
         earlier.truncate(EARLIER_COUNTS - 1);
-        earlier.insert(0, (place, live));
+        earlier.insert(0, (record_id, live));
         live
     }
 }

@@ -1,8 +1,9 @@
 //! An ordered map that finds a single key by its hash. A search in key order compares about twenty
-//! keys, each in another place of the memory, which took a tenth of the time of a small request.
+//! keys, each at a different memory location, which took a tenth of the time of a small request.
 //!
-//! The hash only says where to look. Nothing follows the order of hashes, so all members stay equal.
-//! The map never moves all its entries at once, because requests would have to wait for that.
+//! The hash only says where to look. Nothing follows the order of hashes, so all members stay
+//! equal. The map never moves all its entries at once, because requests would have to wait for
+//! that.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -93,7 +94,7 @@ impl<V> KeyMap<V> {
     }
 }
 
-const IN_USE: &str = "the order and the tables name only slots in use";
+const IN_USE: &str = "an indexed slot is occupied";
 
 fn entry<V>(entries: &Slab<(Key, V)>, slot: u32) -> &(Key, V) {
     entries.get(slot).expect(IN_USE)
@@ -121,9 +122,10 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_what_an_ordered_map_holds() {
+    fn key_map_matches_btree_map() {
         let mut map = KeyMap::default();
         let mut model = BTreeMap::new();
+
         for step in 0..20_000_usize {
             let key = key(step * 7_919 % 5_003);
             if step % 3 == 2 {
@@ -137,10 +139,14 @@ mod tests {
                 assert_eq!(model.insert(key, step), None);
             }
         }
+
         assert!(map.range(ALL).eq(model.iter()));
-        assert!((0..5_003).all(|at| map.get(&key(at)).map(|(_, value)| value) == model.get(&key(at))));
+        assert!(
+            (0..5_003).all(|number| map.get(&key(number)).map(|(_, value)| value) == model.get(&key(number)))
+        );
         let bounds = (Bound::Excluded(&b"key/01000"[..]), Bound::Excluded(&b"key/02000"[..]));
         assert!(map.range(bounds).eq(model.range::<[u8], _>(bounds)));
+
         let tenth = model.range::<[u8], _>(bounds).nth(9).map(|(key, _)| key.clone());
         let stopped = map.visit_mut(bounds, |key, value| {
             *value = 0;
@@ -151,13 +157,20 @@ mod tests {
     }
 
     #[test]
-    fn maps_are_equal_however_their_entries_came_to_be() {
+    fn equality_ignores_insertion_order() {
         let mut map = KeyMap::default();
         let mut other = KeyMap::default();
-        (0..3_000).for_each(|at| map.insert(key(at), at));
-        (0..4_000).rev().for_each(|at| other.insert(key(at), at));
+        for number in 0..3_000 {
+            map.insert(key(number), number);
+        }
+        for number in (0..4_000).rev() {
+            other.insert(key(number), number);
+        }
         assert_ne!(map, other);
-        (3_000..4_000).for_each(|at| other.remove(&key(at)));
+
+        for number in 3_000..4_000 {
+            other.remove(&key(number));
+        }
         assert_eq!(map, other);
     }
 }

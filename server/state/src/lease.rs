@@ -81,6 +81,7 @@ impl Leases {
         if self.leases.contains_key(&id) {
             return Err(Refusal::LeaseExists);
         }
+
         let lease = Lease { ttl_s, epoch, remaining_s: 0, keys: BTreeSet::new(), owner };
         let write = write(id, &lease);
         self.leases.insert(id, lease);
@@ -92,11 +93,11 @@ impl Leases {
         id: LeaseId,
         epoch: u64,
         remaining_s: i64,
-        now: u64,
+        new_epoch: u64,
     ) -> Option<Write> {
         let lease = self.leases.get_mut(&id).filter(|lease| lease.epoch == epoch)?;
         lease.remaining_s = remaining_s.clamp(1, lease.ttl_s.max(1));
-        lease.epoch = now;
+        lease.epoch = new_epoch;
         Some(write(id, lease))
     }
 
@@ -109,6 +110,7 @@ impl Leases {
         if from == to {
             return;
         }
+
         if let Some(lease) = self.leases.get_mut(&from) {
             lease.keys.remove(key);
         }
@@ -124,6 +126,7 @@ impl Leases {
             (false, "") => LeaseOwner::Unknown,
             (false, name) => LeaseOwner::User(name.into()),
         };
+
         let lease = Lease { ttl_s: ttl, epoch, remaining_s: remaining_ttl, keys: BTreeSet::new(), owner };
         self.leases.insert(LeaseId(id), lease);
     }

@@ -1,5 +1,5 @@
 //! Tracks how long each lease has left, so that a renewal needs no log entry. The leader counts
-//! deadlines. Every member records what leaders tell it about renewals. The lessor follows the
+//! deadlines. Every member records the renewals that leaders announce. The lessor follows the
 //! effects of applied commands and reports which leases have expired. It knows neither keys nor the
 //! log and reads no clock: every `now` comes from the caller, from one monotonic clock of this
 //! process.
@@ -12,10 +12,10 @@
 //! not removed before they have passed, whichever member leads. Three rules ensure this:
 //!
 //! - **Request, then proof, then deadline.** The caller proves its leadership in a round that
-//!   starts after the renewal arrived (`asked_at`) and ends before it calls [`Lessor::renew`]
-//!   (`now`). Deadlines count from `now`, the client counts from before `asked_at`, so the client's
-//!   time ends first. A newer leader can only have been elected after the proof began, and counts
-//!   the lease from then.
+//!   starts after the renewal arrived (`received_at`) and ends before it calls [`Lessor::renew`]
+//!   (`now`). Deadlines count from `now`, the client counts from before `received_at`, so the
+//!   client's time ends first. A newer leader can only have been elected after the proof began, and
+//!   counts the lease from then.
 //! - **Removal excludes renewal.** A lease returned by [`Lessor::expired`] is never renewed again
 //!   in this term. Its removal may already be in the log, and a proposal with an unknown outcome
 //!   may still be applied. Nothing is lost, because its time had run out.
@@ -26,16 +26,16 @@
 //!
 //! # An abandoned lease ends in time
 //!
-//! Renewals are not in the log, but each is confirmed only after a majority was told of it
-//! ([`Lessor::renewal_announced`]). Every member records, by its own clock, until when a lease may last. A new
-//! leader first gives each lease its full TTL. Then it asks the members and takes the latest time
-//! that a majority knows ([`Lessor::apply_report`]); every majority includes a member that was told of
-//! the last renewal. With *election* for one election timeout:
+//! Renewals are not in the log, but each is confirmed only after a majority was notified of it
+//! ([`Lessor::renewal_announced`]). Every member records, by its own clock, until when a lease may
+//! last. A new leader first gives each lease its full TTL. Then it asks the members and takes the
+//! latest time that a majority knows ([`Lessor::apply_report`]); every majority includes a member
+//! that was notified of the last renewal. With *election* for one election timeout:
 //!
 //! - Under one leader, a lease ends its TTL after the last renewal.
 //! - After changes of leader it ends at that time, or at the last change if that is later, plus one
 //!   *election*, however often the leader changed. Time added by a change of leader is never
-//!   reported to others (`owed`), so it does not accumulate.
+//!   reported to others (`base_deadline`), so it does not accumulate.
 //! - A member that was restarted, received a snapshot or sees other voters has lost its records. It
 //!   assumes the full TTL from that moment, until the leader has sent it the current times
 //!   ([`Lessor::lease_sync`]). This costs time only if a majority is in that state when a leader is
@@ -44,9 +44,9 @@
 //!   happens to clients that renew every third, and again each time half of the rest has passed.
 //! - When very many leases end together, they are spread out ([`Pace`]).
 //!
-//! The caller must ensure two things. A member accepts renewals, times and questions only from the
-//! leader that its vote on disk belongs to, so that it refuses what an earlier leader sends after
-//! the question. And it is asked only after it has applied everything that the leader found in the
+//! The caller must ensure two things. A member accepts renewals, times and report requests only
+//! from the leader of its persisted vote, so that it rejects an earlier leader's messages once it
+//! has reported. And it reports only after it has applied everything that the leader found in the
 //! log.
 //!
 //! # Cost
@@ -128,9 +128,9 @@ pub enum Renewal {
     /// next leader if the leadership is lost.
     Leaving,
     /// Propose a `LeaseCheckpoint` with this epoch and the full TTL, and call again with the same
-    /// `asked_at` once it is applied. Happens about once per checkpoint of the lease.
+    /// `received_at` once it is applied. Happens about once per checkpoint of the lease.
     ForgetCheckpoint { epoch: u64, ttl_s: i64 },
-    /// Ask the leader.
+    /// Send the renewal to the leader.
     NotLeader,
 }
 
@@ -167,8 +167,8 @@ pub struct RecordStatus {
     pub complete: bool,
 }
 
-/// The lease times of this member: its count as the leader, and its records of what leaders have
-/// told it.
+/// The lease times of this member: the deadlines that it tracks as leader, and those replicated
+/// to it.
 #[derive(Debug)]
 pub struct Lessor {
     pace: Pace,
@@ -177,18 +177,18 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    pub fn new(pace: Pace) -> Lessor {
-        Lessor { pace, witness: LeaseReplica::default(), count: None }
+    pub fn new(limits: Pace) -> Lessor {
+        Lessor { pace: limits, witness: LeaseReplica::default(), count: None }
     }
 
     /// Returns the term for which this member counts leases, if it leads.
     pub fn term(&self) -> Option<u64> {
-        self.count.as_ref().map(|count| count.term)
+        self.count.as_ref().map(|timers| timers.term)
     }
 
     /// Returns the number of leases being counted; 0 unless leading.
     pub fn len(&self) -> usize {
-        self.count.as_ref().map_or(0, |count| count.leases.len())
+        self.count.as_ref().map_or(0, |timers| timers.leases.len())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -204,50 +204,52 @@ impl Lessor {
     /// Starts counting as the leader. Each lease gets the remaining time that the log knows, plus
     /// `extension_ms` (one election timeout) for the time without a leader. Call it once an entry
     /// of this `term` has been applied, with the leases at that point. All later effects must go to
-    /// [`Lessor::follow`], as must have all earlier ones up to the index `followed`.
+    /// [`Lessor::follow`], as must have all earlier ones up to the index `applied_index`.
     pub fn promote<'a>(
         &mut self,
         term: u64,
-        followed: u64,
+        applied_index: u64,
         now: Millis,
         leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>,
         extension_ms: u64,
     ) {
-        self.begin(Count::new(term, followed, now, leases, extension_ms, &self.pace));
+        self.begin(Count::new(term, applied_index, now, leases, extension_ms, &self.pace));
     }
 
-    /// Does the same as [`Lessor::promote`] with a count that was built elsewhere.
-    pub fn begin(&mut self, count: Count) {
-        self.count = Some(count);
+    /// Does the same as [`Lessor::promote`] with timers that were built elsewhere.
+    pub fn begin(&mut self, timers: Count) {
+        self.count = Some(timers);
     }
 
-    /// Shortens provisional deadlines to what a majority knows, for up to `most` leases after
+    /// Shortens provisional deadlines to what a majority knows, for up to `limit` leases after
     /// `after`. Returns where to continue, or `None` at the end. Has an effect only in this `term`,
     /// and once.
     pub fn apply_report(
         &mut self,
         term: u64,
-        said: &QuorumReport,
+        report: &QuorumReport,
         after: Option<LeaseId>,
-        most: usize,
+        limit: usize,
         now: Millis,
     ) -> Option<LeaseId> {
-        let count = self.count.as_mut().filter(|count| count.term == term && !count.recalled)?;
-        let part: Vec<LeaseId> = leases_after(&count.leases, after).take(most).map(|(id, _)| *id).collect();
-        for id in &part {
-            if let Some(owed) = said.until(*id, self.witness.until(*id)) {
-                count.apply_report(*id, owed, now);
+        let timers = self.count.as_mut().filter(|timers| timers.term == term && !timers.recalled)?;
+
+        let ids: Vec<LeaseId> = leases_after(&timers.leases, after).take(limit).map(|(id, _)| *id).collect();
+        for id in &ids {
+            if let Some(deadline) = report.until(*id, self.witness.until(*id)) {
+                timers.apply_report(*id, deadline, now);
             }
         }
-        let next = part.last().filter(|_| part.len() == most).copied();
-        count.recalled = next.is_none();
+
+        let next = ids.last().filter(|_| ids.len() == limit).copied();
+        timers.recalled = next.is_none();
         next
     }
 
     /// Returns whether a majority has been asked. Only then may this member send its times to
     /// others.
     pub fn has_report(&self) -> bool {
-        self.count.as_ref().is_some_and(|count| count.recalled)
+        self.count.as_ref().is_some_and(|timers| timers.recalled)
     }
 
     /// Records that the leader, possibly this member, is about to renew these leases. Whatever
@@ -255,7 +257,7 @@ impl Lessor {
     pub fn renewal_announced(&mut self, ids: impl IntoIterator<Item = LeaseId>, now: Millis) {
         for id in ids {
             self.witness.renewal_announced(id, now);
-            if let Some(lease) = self.count.as_mut().and_then(|count| count.leases.get_mut(&id)) {
+            if let Some(lease) = self.count.as_mut().and_then(|timers| timers.leases.get_mut(&id)) {
                 lease.renewal_announced(now);
             }
         }
@@ -265,76 +267,77 @@ impl Lessor {
         self.witness.status()
     }
 
-    /// Returns this member's records for a new leader: up to `most` leases after `after`, ordered
+    /// Returns this member's records for a new leader: up to `limit` leases after `after`, ordered
     /// by id.
-    pub fn report(&self, after: Option<LeaseId>, most: usize, now: Millis) -> Vec<MaxRemaining> {
-        self.witness.report(after, most, now)
+    pub fn report(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Vec<MaxRemaining> {
+        self.witness.report(after, limit, now)
     }
 
     /// Returns the leader's own times in the same form, or `None` before it has asked a majority.
-    pub fn lease_sync(&self, after: Option<LeaseId>, most: usize, now: Millis) -> Option<Vec<MaxRemaining>> {
-        let count = self.count.as_ref().filter(|count| count.recalled)?;
-        let lasting = |(id, lease): (&LeaseId, &Countdown)| MaxRemaining {
+    pub fn lease_sync(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Option<Vec<MaxRemaining>> {
+        let timers = self.count.as_ref().filter(|timers| timers.recalled)?;
+        let max_remaining = |(id, lease): (&LeaseId, &Countdown)| MaxRemaining {
             id: *id,
             left_ms: lease.owed.max(lease.told).since(now),
         };
-        Some(leases_after(&count.leases, after).take(most).map(lasting).collect())
+        Some(leases_after(&timers.leases, after).take(limit).map(max_remaining).collect())
     }
 
-    /// Receives a part of the leader's times. `resets` is this member's [`RecordStatus::resets`] when
-    /// the leader began, and `applied` the log index that the leader had reached. With the `last`
-    /// part this member's records are complete. Parts and renewals must arrive in the order in
-    /// which the leader sends them. The member must have applied what it missed, or it would later
-    /// take old grants for new ones.
+    /// Receives a part of the leader's times. `resets` is this member's [`RecordStatus::resets`]
+    /// when the leader began, and `applied` the log index that the leader had reached. With the
+    /// `is_last` part this member's records are complete. Parts and renewals must arrive in the
+    /// order in which the leader sends them. The member must have applied what it missed, or it
+    /// would later take old grants for new ones.
     pub fn apply_sync(
         &mut self,
         resets: u64,
         applied: u64,
-        lesson: &[MaxRemaining],
-        last: bool,
+        times: &[MaxRemaining],
+        is_last: bool,
         now: Millis,
     ) {
-        self.witness.apply_sync(resets, applied, lesson, last, now);
+        self.witness.apply_sync(resets, applied, times, is_last, now);
     }
 
     /// Stops counting after the loss of the leadership. Waiting renewals must be sent to the new
-    /// leader. Returns the count, which takes long to drop if it is large.
+    /// leader. Returns the timers, which take long to drop if there are many.
     pub fn demote(&mut self) -> Option<Count> {
         self.count.take()
     }
 
     /// Applies the effects of commands, in order, also while another member leads.
     pub fn follow(&mut self, effect: &Effect, now: Millis) {
-        let witness = &mut self.witness;
-        let count = self.count.as_mut();
+        let replica = &mut self.witness;
+        let timers = self.count.as_mut();
+
         match *effect {
             Effect::LeaseGranted { id, ttl_s, epoch } => {
-                witness.granted(id, ttl_s, epoch, now);
-                if let Some(count) = count {
-                    count.remove(id);
-                    count.insert(id, Countdown::granted(ttl_s, epoch, now, &self.pace));
+                replica.granted(id, ttl_s, epoch, now);
+                if let Some(timers) = timers {
+                    timers.remove(id);
+                    timers.insert(id, Countdown::granted(ttl_s, epoch, now, &self.pace));
                 }
             }
             Effect::LeaseCheckpointed { id, remaining_s, epoch } => {
-                witness.checkpoint(id, remaining_s, epoch, now);
-                if let Some(lease) = count.and_then(|count| count.leases.get_mut(&id)) {
+                replica.checkpoint(id, remaining_s, epoch, now);
+                if let Some(lease) = timers.and_then(|timers| timers.leases.get_mut(&id)) {
                     lease.epoch = epoch;
                     lease.checkpoint_pending = false;
                     lease.undercut = remaining_s < lease.ttl_s;
                 }
             }
             Effect::LeaseGone { id } => {
-                witness.gone(id);
-                if let Some(count) = count {
-                    count.remove(id);
+                replica.gone(id);
+                if let Some(timers) = timers {
+                    timers.remove(id);
                 }
             }
             Effect::ExpiryDropped { id } => {
-                if let Some(count) = count {
-                    count.propose_again(id, now);
+                if let Some(timers) = timers {
+                    timers.propose_again(id, now);
                 }
             }
-            Effect::MembersChanged { voters: true } => witness.voters_changed(now),
+            Effect::MembersChanged { voters: true } => replica.voters_changed(now),
             Effect::MembersChanged { voters: false }
             | Effect::Changed(_)
             | Effect::Compacted { .. }
@@ -347,31 +350,36 @@ impl Lessor {
         }
     }
 
-    /// Returns up to `most` expired leases with their epochs, to be proposed for removal in
+    /// Returns up to `limit` expired leases with their epochs, to be proposed for removal in
     /// [`Lessor::term`]. They can no longer be renewed. Each is returned once, unless
     /// [`Lessor::expiry_failed`] or [`Effect::ExpiryDropped`] requires another attempt.
-    pub fn expired(&mut self, now: Millis, most: usize) -> Vec<(LeaseId, u64)> {
-        let mut handed_out = Vec::new();
-        let Some(count) = &mut self.count else { return handed_out };
-        for _ in 0..LOOKS_MAX.max(most) {
-            if handed_out.len() == most {
+    pub fn expired(&mut self, now: Millis, limit: usize) -> Vec<(LeaseId, u64)> {
+        let mut expired = Vec::new();
+        let Some(timers) = &mut self.count else { return expired };
+
+        for _ in 0..LOOKS_MAX.max(limit) {
+            if expired.len() == limit {
                 break;
             }
-            let Some(id) = count.deadlines.pop_due(now) else { break };
-            let lease = count.leases.get_mut(&id).expect("a queued lease is counted");
+
+            let Some(id) = timers.deadlines.pop_due(now) else { break };
+            let lease = timers.leases.get_mut(&id).expect("a queued lease has a timer");
             if lease.deadline > now {
-                count.deadlines.push(lease.deadline, id);
+                // The lease was renewed since it was queued.
+                timers.deadlines.push(lease.deadline, id);
                 lease.queued = Some(lease.deadline);
                 continue;
             }
+
             lease.queued = None;
             lease.leaving = true;
-            handed_out.push((id, lease.epoch));
+            expired.push((id, lease.epoch));
         }
-        handed_out
+
+        expired
     }
 
-    /// Returns for how long a leaving lease has been expired, in milliseconds; `None` for other
+    /// Returns for how long an expiring lease has been overdue, in milliseconds; `None` for other
     /// leases.
     pub fn overdue_ms(&self, id: LeaseId, now: Millis) -> Option<u64> {
         let lease = self.count.as_ref()?.leases.get(&id)?;
@@ -382,30 +390,33 @@ impl Lessor {
     /// Proposing a removal twice is harmless, because it applies only to the epoch that it names.
     /// The leases still cannot be renewed.
     pub fn expiry_failed(&mut self, ids: impl IntoIterator<Item = LeaseId>, now: Millis) {
-        let Some(count) = &mut self.count else { return };
+        let Some(timers) = &mut self.count else { return };
         for id in ids {
-            count.propose_again(id, now);
+            timers.propose_again(id, now);
         }
     }
 
-    /// Returns up to `most` remaining times to replicate. The result need not be reported: a lost
+    /// Returns up to `limit` remaining times to replicate. The result need not be reported: a lost
     /// checkpoint is replaced by the next one, and the lease is treated as if it had been written.
-    pub fn checkpoints_due(&mut self, now: Millis, most: usize) -> Vec<Checkpoint> {
+    pub fn checkpoints_due(&mut self, now: Millis, limit: usize) -> Vec<Checkpoint> {
         let mut due = Vec::new();
-        let Some(count) = &mut self.count else { return due };
-        for _ in 0..LOOKS_MAX.max(most) {
-            if due.len() == most {
+        let Some(timers) = &mut self.count else { return due };
+
+        for _ in 0..LOOKS_MAX.max(limit) {
+            if due.len() == limit {
                 break;
             }
-            let Some(id) = count.checkpoints.pop_due(now) else { break };
-            let lease = count.leases.get_mut(&id).expect("a queued lease is counted");
+
+            let Some(id) = timers.checkpoints.pop_due(now) else { break };
+            let lease = timers.leases.get_mut(&id).expect("a queued lease has a timer");
             lease.checkpoint_queued = None;
             if lease.checkpoint_due().is_some_and(|due| due <= now) {
                 let remaining_s = lease.checkpoint(now, &self.pace);
                 due.extend(remaining_s.map(|remaining_s| Checkpoint { id, epoch: lease.epoch, remaining_s }));
             }
-            queue_checkpoint(&mut count.checkpoints, id, lease);
+            queue_checkpoint(&mut timers.checkpoints, id, lease);
         }
+
         due
     }
 
@@ -413,10 +424,10 @@ impl Lessor {
     /// to return. May be too early, never too late. Call it again after each effect, because a new
     /// lease can be due sooner.
     pub fn next_due(&mut self) -> Option<Millis> {
-        let count = self.count.as_mut()?;
-        count.settle_deadlines();
-        count.settle_checkpoints();
-        [count.deadlines.first_due(), count.checkpoints.first_due()].into_iter().flatten().min()
+        let timers = self.count.as_mut()?;
+        timers.settle_deadlines();
+        timers.settle_checkpoints();
+        [timers.deadlines.first_due(), timers.checkpoints.first_due()].into_iter().flatten().min()
     }
 
     /// Returns the remaining time of a lease, or `None` if it is unknown or this member does not
@@ -427,18 +438,18 @@ impl Lessor {
         Some(Remaining { granted_s: lease.ttl_s, remaining_s })
     }
 
-    /// Returns the deadlines of up to `most` leases after `after`, ordered by id, or `None` if this
-    /// member does not lead.
-    pub fn deadlines(&self, after: Option<LeaseId>, most: usize) -> Option<Vec<(Millis, LeaseId)>> {
+    /// Returns the deadlines of up to `limit` leases after `after`, ordered by id, or `None` if
+    /// this member does not lead.
+    pub fn deadlines(&self, after: Option<LeaseId>, limit: usize) -> Option<Vec<(Millis, LeaseId)>> {
         let leases = leases_after(&self.count.as_ref()?.leases, after);
-        Some(leases.take(most).map(|(id, lease)| (lease.deadline, *id)).collect())
+        Some(leases.take(limit).map(|(id, lease)| (lease.deadline, *id)).collect())
     }
 
     /// Returns all leases, the earliest deadline first, or `None` if this member does not lead.
     pub fn ids_by_deadline(&self) -> Option<Vec<LeaseId>> {
-        let mut ends = self.deadlines(None, usize::MAX)?;
-        ends.sort_unstable();
-        Some(ends.into_iter().map(|(_, id)| id).collect())
+        let mut deadlines = self.deadlines(None, usize::MAX)?;
+        deadlines.sort_unstable();
+        Some(deadlines.into_iter().map(|(_, id)| id).collect())
     }
 }
 

@@ -12,7 +12,8 @@
 //!   the cluster's level.
 //!
 //! The leader raises the level with a log entry once all started members have answered that they
-//! know it. A new cluster reaches it within moments, an upgraded one when its last member is replaced.
+//! know it. A new cluster reaches it within moments, an upgraded one when its last member is
+//! replaced.
 
 use bytes::Bytes;
 use tenure_proto::etcdserverpb::request_op::Request;
@@ -89,7 +90,8 @@ fn required_by_operation(operation: &Operation) -> u32 {
         | Operation::LeaseCheckpoint(LeaseCheckpoint { term: _, leases: _ })
         | Operation::Alarm(AlarmRequest { action: _, member_id: _, alarm: _ })
         | Operation::MemberPublish(MemberPublish { id: _, name: _, client_urls: _ }) => 0,
-        // Its proposer has asked the members. It is meant to stop an earlier version that joins later.
+        // Its proposer has asked the members. It is meant to stop an earlier version that joins
+        // later.
         Operation::LevelRaise(LevelRaise { level: _, members: _ }) => 0,
         Operation::CompactInternal(CompactInternal { revision: _ }) => INTERNAL_HISTORY,
         Operation::RevisionRaise(RevisionRaise { revision: _, compact: _, completes_restore: _ }) => {
@@ -136,7 +138,7 @@ pub(crate) fn check(level: u32) -> Result<u32, Fatal> {
         return Ok(level);
     }
     Err(Fatal(format!(
-        "the cluster has feature level {level} and this version knows only up to {LATEST}; upgrade this member"
+        "the cluster has feature level {level}, but this version supports only up to {LATEST}; upgrade this member"
     )))
 }
 

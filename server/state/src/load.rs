@@ -36,17 +36,21 @@ impl Load {
         Load { machine, leased: Vec::new() }
     }
 
-    /// Adds the next record, in ascending order of places.
-    pub fn record(&mut self, place: Place, record: Bytes) -> Result<(), Fatal> {
+    /// Adds the next record, in ascending order of ids.
+    pub fn record(&mut self, record_id: Place, record: Bytes) -> Result<(), Fatal> {
         let kv = KeyValue::decode(record.clone()).map_err(|error| {
-            Fatal(format!("the record of revision {}.{} does not decode: {error}", place.main, place.sub))
+            Fatal(format!(
+                "cannot decode the record of revision {}.{}: {error}",
+                record_id.main, record_id.sub
+            ))
         })?;
+
         let newest = Newest {
-            main: place.main,
+            main: record_id.main,
             create: kv.create_revision,
-            version: if place.tombstone { 0 } else { kv.version },
+            version: if record_id.tombstone { 0 } else { kv.version },
             lease: kv.lease,
-            sub: place.sub,
+            sub: record_id.sub,
             size: record.len() as u32,
             record: CachedRecord::default(),
         };
@@ -54,18 +58,21 @@ impl Load {
         if kv.lease != 0 {
             self.leased.push((key, LeaseId(kv.lease)));
         }
-        self.machine.restore_floor(place.revision(), Revision(0));
+
+        self.machine.restore_floor(record_id.revision(), Revision(0));
         Ok(())
     }
 
     /// Adds one entry of the other state.
     pub fn meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fatal> {
         let damaged =
-            |error: prost::DecodeError| Fatal(format!("stored state {key:?} does not decode: {error}"));
+            |error: prost::DecodeError| Fatal(format!("cannot decode the stored state {key:?}: {error}"));
         let member = |id: &[u8]| {
-            let id = id.try_into().map_err(|_| Fatal(format!("stored state {key:?} names no member")))?;
+            let id =
+                id.try_into().map_err(|_| Fatal(format!("invalid member id in the stored key {key:?}")))?;
             Ok(u64::from_be_bytes(id))
         };
+
         let (_, leases, alarms, members) = self.machine.restore_parts();
         match key {
             [stored::LEASE, ..] => leases.restore(StoredLease::decode(value).map_err(damaged)?),
@@ -88,7 +95,11 @@ impl Load {
             stored::LEVEL => self.machine.restore_level(level::read(value)?),
             stored::INTERNAL_FLOOR => self.machine.set_internal_floor(internal::read_floor(value)?),
             [stored::ALARM, ..] => alarms.restore(AlarmMember::decode(value).map_err(damaged)?),
-            _ => return Err(Fatal(format!("the store holds {key:?}, which this version does not know"))),
+            _ => {
+                return Err(Fatal(format!(
+                    "the store contains the key {key:?}, which is unknown to this version"
+                )));
+            }
         }
         Ok(())
     }
@@ -97,6 +108,7 @@ impl Load {
     /// compaction.
     pub fn finish(mut self) -> Machine {
         self.machine.auth.restored();
+
         for (key, lease) in self.leased {
             let newest = self.machine.index().get(&key).and_then(History::live);
             if newest.is_some_and(|newest| newest.lease == lease.0) {

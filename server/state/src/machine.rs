@@ -68,7 +68,7 @@ impl Machine {
     /// Applies an operation that changes no keys, after its permissions and guards were checked.
     pub(crate) fn apply_keyless(
         &mut self,
-        at: Position,
+        position: Position,
         operation: &Operation,
         author: Option<&Author>,
     ) -> Result<Applied, Fatal> {
@@ -81,8 +81,8 @@ impl Machine {
             Operation::Compact(request) => Ok(self.compact(Revision(request.revision), request.physical)),
             Operation::CompactInternal(request) => Ok(self.compact_internal(Revision(request.revision))),
             Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise)),
-            Operation::LeaseGrant(grant) => Ok(self.grant(grant, at.index, author)),
-            Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(at, checkpoint)),
+            Operation::LeaseGrant(grant) => Ok(self.grant(grant, position.index, author)),
+            Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(position, checkpoint)),
             Operation::Alarm(request) => Ok(self.alarm(request)),
             Operation::MemberPublish(publish) => Ok(self.publish(publish)),
             Operation::LevelRaise(raise) => self.raise_level(raise),
@@ -130,15 +130,15 @@ impl Machine {
 
     /// Returns true if a read at the compaction floor or later may need this record. Other records
     /// may still be in the store until they are swept.
-    pub fn keeps(&self, key: &[u8], place: Place) -> bool {
-        self.index.keeps(key, place, self.floors().of(key))
+    pub fn keeps(&self, key: &[u8], record_id: Place) -> bool {
+        self.index.keeps(key, record_id, self.floors().of(key))
     }
 
     /// Returns the key's state before revision `main`, for watchers of a change in that revision.
-    /// If the change creates the key (`begins`), it replaced nothing, even if the same revision
+    /// If the change creates the key (`creates`), it replaced nothing, even if the same revision
     /// deleted the key before. This is etcd's rule.
-    pub fn previous(&self, key: &[u8], main: i64, begins: bool) -> Previous {
-        let before = self.index.get(key).filter(|_| !begins);
+    pub fn previous(&self, key: &[u8], main: i64, creates: bool) -> Previous {
+        let before = self.index.get(key).filter(|_| !creates);
         before.and_then(|history| history.at(Revision(main - 1))).map_or(Previous::Nothing, Previous::At)
     }
 
@@ -181,7 +181,7 @@ impl Machine {
     /// Returns what the author may do. `None` stands for the cluster itself.
     ///
     /// # Errors
-    /// The author's token or certificate is void.
+    /// The author's token or certificate is invalid.
     pub fn access(&self, author: Option<&Author>) -> Result<Access<'_>, AuthRefusal> {
         self.auth.access(author)
     }
@@ -220,6 +220,7 @@ impl Machine {
         if revision > self.revision {
             return self.refused(Refusal::FutureRevision);
         }
+
         self.compacted = revision;
         self.granted(
             Response::Compacted { physical },
@@ -236,6 +237,7 @@ impl Machine {
             Some(author) if self.auth.is_enabled() => LeaseOwner::User(author.user.as_str().into()),
             None | Some(_) => LeaseOwner::Unknown,
         };
+
         match self.leases.grant(id, ttl_s, epoch, owner) {
             Ok(write) => self.granted(
                 Response::LeaseGranted { id: id.0, ttl_s },
@@ -246,22 +248,25 @@ impl Machine {
         }
     }
 
-    fn checkpoint(&mut self, at: Position, checkpoint: &LeaseCheckpoint) -> Applied {
+    fn checkpoint(&mut self, position: Position, checkpoint: &LeaseCheckpoint) -> Applied {
         let mut effects = Vec::new();
         let mut writes = Vec::new();
-        if checkpoint.term == at.term {
+        if checkpoint.term == position.term {
             for lease in &checkpoint.leases {
                 let id = LeaseId(lease.id);
-                if let Some(write) = self.leases.checkpoint(id, lease.epoch, lease.remaining_ttl, at.index) {
+                if let Some(write) =
+                    self.leases.checkpoint(id, lease.epoch, lease.remaining_ttl, position.index)
+                {
                     writes.push(write);
                     effects.push(Effect::LeaseCheckpointed {
                         id,
                         remaining_s: lease.remaining_ttl,
-                        epoch: at.index,
+                        epoch: position.index,
                     });
                 }
             }
         }
+
         self.granted(Response::LeasesCheckpointed, effects, writes)
     }
 
@@ -292,6 +297,7 @@ impl Machine {
         if self.level < level::AUTH {
             return self.refused(Refusal::AuthNotKnownByAll);
         }
+
         match self.auth.change(change) {
             Ok(writes) => self.granted(Response::AuthChanged, vec![Effect::AuthChanged], writes),
             Err(refusal) => self.refused(refusal.into()),
@@ -301,12 +307,13 @@ impl Machine {
     /// Raises the feature level, unless a member has joined that is not in the request: it may not
     /// know the level.
     fn raise_level(&mut self, raise: &LevelRaise) -> Result<Applied, Fatal> {
-        let all_know = self.members.iter().all(|member| raise.members.contains(&member.id));
+        let all_support = self.members.iter().all(|member| raise.members.contains(&member.id));
         let mut writes = Vec::new();
-        if all_know && raise.level > self.level {
+        if all_support && raise.level > self.level {
             self.level = level::check(raise.level)?;
             writes.push(level::write(self.level));
         }
+
         Ok(self.granted(Response::Level(self.level), Vec::new(), writes))
     }
 

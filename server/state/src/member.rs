@@ -50,15 +50,16 @@ impl Members {
     pub(crate) fn replace(&mut self, members: Vec<Member>) -> Vec<Write> {
         let mut next = BTreeMap::new();
         for mut member in members {
-            if let Some(known) = self.members.get(&member.id) {
-                member.name = known.name.clone();
-                member.client_urls = known.client_urls.clone();
+            if let Some(existing) = self.members.get(&member.id) {
+                member.name = existing.name.clone();
+                member.client_urls = existing.client_urls.clone();
             }
             next.insert(member.id, member);
         }
-        let before = std::mem::replace(&mut self.members, next);
+        let previous = std::mem::replace(&mut self.members, next);
+
         let mut writes = Vec::new();
-        for id in before.into_keys().filter(|id| !self.members.contains_key(id)) {
+        for id in previous.into_keys().filter(|id| !self.members.contains_key(id)) {
             self.removed.insert(id);
             writes.push(Write::Meta { key: stored::member_key(id), value: None });
             writes.push(Write::Meta { key: stored::removed_key(id), value: Some(Bytes::new()) });

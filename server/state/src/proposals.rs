@@ -75,11 +75,12 @@ pub struct AdmissionUndo {
 }
 
 impl Proposals {
-    /// Decides about a proposal. If it is admitted, it counts as applied from then on.
+    /// Checks whether the proposal is a duplicate. If not, it counts as applied from then on.
     pub fn admit(&mut self, id: ProposalId) -> Admission {
         if id.run == 0 {
             return Admission::WithoutRun;
         }
+
         let applied = self.members.entry(id.member).or_default();
         if applied.earlier_runs.contains(&id.run) {
             return Admission::Repeated;
@@ -87,6 +88,7 @@ impl Proposals {
         if applied.run != id.run {
             applied.begin(id.run, id.floor);
         }
+
         applied.raise_floor(id.floor);
         if applied.insert(id.number) { Admission::First } else { Admission::Repeated }
     }
@@ -122,8 +124,9 @@ impl Applied {
         if self.run != 0 {
             earlier_runs.push(self.run);
         }
-        let forgotten = earlier_runs.len().saturating_sub(EARLIER_RUNS_MAX);
-        earlier_runs.drain(..forgotten);
+        let excess = earlier_runs.len().saturating_sub(EARLIER_RUNS_MAX);
+        earlier_runs.drain(..excess);
+
         *self = Applied { run, floor, ranges: Vec::new(), earlier_runs };
     }
 
@@ -131,6 +134,7 @@ impl Applied {
         if floor <= self.floor {
             return;
         }
+
         self.floor = floor;
         let below = self.ranges.partition_point(|(_, end)| *end < floor);
         self.ranges.drain(..below);
@@ -142,19 +146,22 @@ impl Applied {
         if number < self.floor {
             return false;
         }
-        let at = self.ranges.partition_point(|(start, _)| *start <= number);
-        let before = at.checked_sub(1).map(|before| self.ranges[before].1);
-        if before.is_some_and(|end| number < end) {
+
+        let index = self.ranges.partition_point(|(start, _)| *start <= number);
+        let previous_end = index.checked_sub(1).map(|previous| self.ranges[previous].1);
+        if previous_end.is_some_and(|end| number < end) {
             return false;
         }
-        let joins_before = before == Some(number);
-        let joins_after = self.ranges.get(at).is_some_and(|(start, _)| *start == number + 1);
+
+        let joins_before = previous_end == Some(number);
+        let joins_after = self.ranges.get(index).is_some_and(|(start, _)| *start == number + 1);
         match (joins_before, joins_after) {
-            (true, true) => self.ranges[at - 1].1 = self.ranges.remove(at).1,
-            (true, false) => self.ranges[at - 1].1 = number + 1,
-            (false, true) => self.ranges[at].0 = number,
-            (false, false) => self.ranges.insert(at, (number, number + 1)),
+            (true, true) => self.ranges[index - 1].1 = self.ranges.remove(index).1,
+            (true, false) => self.ranges[index - 1].1 = number + 1,
+            (false, true) => self.ranges[index].0 = number,
+            (false, false) => self.ranges.insert(index, (number, number + 1)),
         }
+
         if self.ranges.len() > RANGES_MAX {
             self.floor = self.ranges[0].0;
         }
@@ -179,24 +186,24 @@ impl Applied {
             ranges.extend([start - last, end - start]);
             last = *end;
         }
+
         let Applied { run, floor, earlier_runs, .. } = self.clone();
         AppliedProposals { run, floor, ranges, earlier_runs }
     }
 
     fn from_stored(stored: AppliedProposals) -> Result<Applied, Fatal> {
         let AppliedProposals { run, floor, ranges: lengths, earlier_runs } = stored;
-        let mut last = Some(floor);
+        let damaged = || Fatal("the stored record of applied proposals is damaged".into());
+
+        let mut end = floor;
         let mut ranges = Vec::with_capacity(lengths.len() / 2);
         for pair in lengths.chunks(2) {
-            let &[gap, length] = pair else {
-                last = None;
-                break;
-            };
-            let start = last.and_then(|last| last.checked_add(gap));
-            last = start.and_then(|start| start.checked_add(length));
-            ranges.extend(start.zip(last));
+            let &[gap, length] = pair else { return Err(damaged()) };
+            let start = end.checked_add(gap).ok_or_else(damaged)?;
+            end = start.checked_add(length).ok_or_else(damaged)?;
+            ranges.push((start, end));
         }
-        last.ok_or_else(|| Fatal("the stored record of applied proposals is damaged".into()))?;
+
         Ok(Applied { run, floor, ranges, earlier_runs })
     }
 }
@@ -214,15 +221,16 @@ mod tests {
     }
 
     fn stored_and_read(proposals: &Proposals) -> Proposals {
-        let mut read = Proposals::default();
+        let mut restored = Proposals::default();
         for member in proposals.members.keys() {
             let Some(Write::Meta { value: Some(value), .. }) = proposals.write(*member) else {
                 panic!("a member that proposed has a record");
             };
-            read.restore(*member, AppliedProposals::decode(value).expect("as it was encoded"))
-                .expect("as it was encoded");
+            restored
+                .restore(*member, AppliedProposals::decode(value).expect("the record was just encoded"))
+                .expect("the record was just encoded");
         }
-        read
+        restored
     }
 
     #[test]
@@ -230,10 +238,12 @@ mod tests {
         let mut proposals = Proposals::default();
         let mut seen = BTreeSet::new();
         let mut state = 7_u64;
+
         for step in 0..20_000 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             let floor = 1_000 + step / 20;
             let number = floor + (state >> 33) % 300;
+
             let expected = if seen.insert(number) { Admission::First } else { Admission::Repeated };
             assert_eq!(proposals.admit(id(1_000, number, floor)), expected, "{number}");
             if step % 1_000 == 0 {
@@ -243,17 +253,18 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_order_leave_nothing_but_a_floor() {
+    fn consecutive_numbers_only_raise_the_floor() {
         let mut proposals = Proposals::default();
         for number in 5..500 {
             assert_eq!(proposals.admit(id(5, number, 5)), Admission::First);
         }
+
         let applied = &proposals.members[&MEMBER];
         assert_eq!((applied.floor, applied.ranges.len()), (500, 0));
     }
 
     #[test]
-    fn what_a_member_has_given_up_is_not_applied_late() {
+    fn proposal_below_floor_is_skipped() {
         let mut proposals = Proposals::default();
         assert_eq!(proposals.admit(id(5, 9, 8)), Admission::First);
         assert_eq!(proposals.admit(id(5, 7, 5)), Admission::Repeated);
@@ -261,11 +272,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_run_begins_anew_and_ends_the_earlier_ones() {
+    fn new_run_supersedes_earlier_runs() {
         let mut proposals = Proposals::default();
         for run in [900, 5, 70] {
             assert_eq!(proposals.admit(id(run, run, run)), Admission::First);
         }
+
         for run in [900, 5] {
             assert_eq!(proposals.admit(id(run, run + 1, run)), Admission::Repeated);
         }
@@ -274,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_told_apart_and_without_a_run_nothing_is_admitted() {
+    fn admission_is_per_member_and_requires_a_run() {
         let mut proposals = Proposals::default();
         assert_eq!(proposals.admit(id(5, 5, 5)), Admission::First);
         assert_eq!(proposals.admit(ProposalId { member: 0xb, ..id(5, 5, 5) }), Admission::First);
@@ -282,20 +294,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn stored_ranges_are_bounded() {
         let mut proposals = Proposals::default();
         let numbers = |upto: u64| (0..upto).map(|number| 10 + 2 * number);
+
         for number in numbers(3 * RANGES_MAX as u64) {
             assert_eq!(proposals.admit(id(5, number, 5)), Admission::First);
         }
         assert_eq!(proposals.members[&MEMBER].ranges.len(), RANGES_MAX);
+
         for number in numbers(3 * RANGES_MAX as u64) {
             assert_eq!(proposals.admit(id(5, number, 5)), Admission::Repeated);
         }
     }
 
     #[test]
-    fn a_damaged_record_is_refused() {
+    fn damaged_record_is_rejected() {
         for ranges in [vec![1], vec![u64::MAX, u64::MAX]] {
             let stored = AppliedProposals { run: 1, floor: 5, ranges, earlier_runs: Vec::new() };
             assert!(Applied::from_stored(stored).is_err());

@@ -10,17 +10,17 @@ use crate::revision::Place;
 /// Read access to every record that was written and not dropped, including those of commands just
 /// applied.
 pub trait Records {
-    /// Returns the encoded `mvccpb.KeyValue` at `place`, or `None` if it was never written or has
-    /// been compacted.
-    fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal>;
+    /// Returns the encoded `mvccpb.KeyValue` at `record_id`, or `None` if it was never written or
+    /// has been compacted.
+    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal>;
 }
 
 /// Reads a record that the index refers to, which must exist.
-pub(crate) fn must_have(records: &dyn Records, place: Place) -> Result<Bytes, Fatal> {
-    records.record(place)?.ok_or_else(|| {
+pub(crate) fn must_have(records: &dyn Records, record_id: Place) -> Result<Bytes, Fatal> {
+    records.record(record_id)?.ok_or_else(|| {
         Fatal(format!(
-            "the store has no record of revision {}.{}, which the index names",
-            place.main, place.sub
+            "the record of revision {}.{} is in the index but missing from the store",
+            record_id.main, record_id.sub
         ))
     })
 }

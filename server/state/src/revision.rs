@@ -1,4 +1,4 @@
-//! Revisions, and the place of a single change within one.
+//! Revisions, and the id of a single change within one.
 
 use std::fmt;
 
@@ -22,8 +22,8 @@ impl fmt::Display for Revision {
     }
 }
 
-/// Place of one change: its revision, its position within it, and whether it deleted the key.
-/// Places sort in the order of events, as values and as bytes; the bytes are the record's key in
+/// Identifies one change: its revision, its position within it, and whether it deleted the key.
+/// Ids sort in the order of events, as values and as bytes; the bytes are the record's key in
 /// the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
@@ -47,7 +47,7 @@ impl Place {
         bytes
     }
 
-    /// Decodes a place; `None` if [`Place::encode`] did not write the bytes.
+    /// Decodes an id; `None` if [`Place::encode`] did not write the bytes.
     pub fn decode(bytes: &[u8]) -> Option<Place> {
         let bytes: &[u8; Self::ENCODED_LEN] = bytes.try_into().ok()?;
         let main = i64::from_be_bytes(bytes[..8].try_into().ok()?);
@@ -55,7 +55,7 @@ impl Place {
         (main > 0 && bytes[12] <= 1).then_some(Place { main, sub, tombstone: bytes[12] == 1 })
     }
 
-    /// Returns the first place of a revision.
+    /// Returns the first id of a revision.
     pub fn first_of(revision: Revision) -> Place {
         Place { main: revision.0, sub: 0, tombstone: false }
     }

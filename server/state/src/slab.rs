@@ -1,6 +1,6 @@
 //! Values stored under small, reusable numbers, each found by an array access. They live in chunks:
-//! a slab that grows does not move them all, for which requests would have to wait, and a chunk that
-//! becomes empty gives its memory back.
+//! a slab that grows does not move them all, for which requests would have to wait, and a chunk
+//! that becomes empty gives its memory back.
 
 use std::collections::BTreeSet;
 
@@ -38,46 +38,49 @@ impl<T> Slab<T> {
     }
 
     pub fn insert_with(&mut self, make: impl FnOnce(u32) -> T) -> u32 {
-        let number = self.with_room.first().copied().unwrap_or_else(|| {
+        let chunk_index = self.with_room.first().copied().unwrap_or_else(|| {
             self.chunks.push(Chunk::new());
             self.with_room.insert(self.chunks.len() - 1);
             self.chunks.len() - 1
         });
-        let chunk = &mut self.chunks[number];
-        let at = chunk.free.pop().unwrap_or_else(|| {
+        let chunk = &mut self.chunks[chunk_index];
+        let offset = chunk.free.pop().unwrap_or_else(|| {
             chunk.slots.push(None);
             chunk.slots.len() - 1
         });
-        let slot = u32::try_from(number * CHUNK_SLOTS + at).expect("fewer than 2^32 things fit into memory");
-        chunk.slots[at] = Some(make(slot));
+
+        let slot =
+            u32::try_from(chunk_index * CHUNK_SLOTS + offset).expect("a slab has fewer than 2^32 slots");
+        chunk.slots[offset] = Some(make(slot));
         if chunk.free.is_empty() && chunk.slots.len() == CHUNK_SLOTS {
-            self.with_room.remove(&number);
+            self.with_room.remove(&chunk_index);
         }
         self.len += 1;
         slot
     }
 
     pub fn get(&self, slot: u32) -> Option<&T> {
-        let (number, at) = split(slot);
-        self.chunks.get(number)?.slots.get(at)?.as_ref()
+        let (chunk_index, offset) = split(slot);
+        self.chunks.get(chunk_index)?.slots.get(offset)?.as_ref()
     }
 
     pub fn get_mut(&mut self, slot: u32) -> Option<&mut T> {
-        let (number, at) = split(slot);
-        self.chunks.get_mut(number)?.slots.get_mut(at)?.as_mut()
+        let (chunk_index, offset) = split(slot);
+        self.chunks.get_mut(chunk_index)?.slots.get_mut(offset)?.as_mut()
     }
 
     pub fn remove(&mut self, slot: u32) -> Option<T> {
-        let (number, at) = split(slot);
-        let chunk = self.chunks.get_mut(number)?;
-        let gone = chunk.slots.get_mut(at)?.take()?;
-        chunk.free.push(at);
+        let (chunk_index, offset) = split(slot);
+        let chunk = self.chunks.get_mut(chunk_index)?;
+        let value = chunk.slots.get_mut(offset)?.take()?;
+
+        chunk.free.push(offset);
         if chunk.free.len() == chunk.slots.len() {
             *chunk = Chunk::new();
         }
-        self.with_room.insert(number);
+        self.with_room.insert(chunk_index);
         self.len -= 1;
-        Some(gone)
+        Some(value)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &T> {
@@ -101,16 +104,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_reused_and_empty_chunks_give_back_their_memory() {
+    fn slots_are_reused_and_empty_chunks_are_freed() {
         let mut slab = Slab::default();
         let slots: Vec<u32> = (0..10 * CHUNK_SLOTS).map(|_| slab.insert_with(|slot| slot)).collect();
         assert!(slots.iter().all(|slot| slab.get(*slot) == Some(slot)));
+
         for slot in &slots[CHUNK_SLOTS..] {
             assert_eq!(slab.remove(*slot), Some(*slot));
             assert_eq!(slab.remove(*slot), None);
         }
         assert_eq!(slab.chunks.iter().filter(|chunk| chunk.slots.capacity() > 0).count(), 1);
         assert!(slab.iter().eq(&slots[..CHUNK_SLOTS]));
+
         assert_eq!(slab.insert_with(|slot| slot) as usize, CHUNK_SLOTS);
         assert!(slab.iter_mut().all(|(slot, value)| slot == *value));
         assert_eq!((slab.len(), slab.chunks.len()), (CHUNK_SLOTS + 1, 10));

@@ -87,10 +87,10 @@ impl Solo {
 
     /// Restarts from stored state, as after a crash: time continues where it stopped, in a later
     /// term.
-    pub fn restore(settings: Settings, memory: Memory, now: Millis) -> Solo {
-        let mut memory = memory;
-        let mut machine = memory.load(settings.record_bytes_max).expect("what was stored loads");
+    pub fn restore(settings: Settings, mut memory: Memory, now: Millis) -> Solo {
+        let mut machine = memory.load(settings.record_bytes_max).expect("the stored state is valid");
         memory.take(machine.sweep(None, usize::MAX).0);
+
         let mut solo = Solo::start(settings, machine, memory);
         solo.now = now;
         solo.lessor.restored(now, solo.machine.leases().iter());
@@ -110,6 +110,7 @@ impl Solo {
             now: Millis(0),
             leases_chosen: 0,
         };
+
         solo.change_leader();
         solo
     }
@@ -117,9 +118,11 @@ impl Solo {
     /// Applies a command as the next log entry.
     pub fn apply(&mut self, command: &Command) -> Applied {
         self.position.index += 1;
-        let applied = self.machine.apply(self.position, command, &self.memory).expect("memory does not fail");
+        let applied =
+            self.machine.apply(self.position, command, &self.memory).expect("in-memory reads cannot fail");
         self.memory.take(applied.writes.iter().cloned());
         self.memory.set_applied(self.position, self.machine.revision(), self.machine.compacted());
+
         for effect in &applied.effects {
             self.lessor.follow(effect, self.now);
             self.streams.follow(effect);
@@ -129,7 +132,7 @@ impl Solo {
 
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
         check::range(request)?;
-        let response = self.machine.range(request, &self.memory).expect("memory does not fail")?;
+        let response = self.machine.range(request, &self.memory).expect("in-memory reads cannot fail")?;
         Ok(RangeResponse { header: self.header(), ..response })
     }
 
@@ -152,9 +155,11 @@ impl Solo {
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Refusal> {
         check::txn(request, self.settings.operations_max)?;
         if txn::is_read_only(request) {
-            let response = txn::read(&self.machine, request, &self.memory).expect("memory does not fail")?;
+            let response =
+                txn::read(&self.machine, request, &self.memory).expect("in-memory reads cannot fail")?;
             return Ok(TxnResponse { header: self.header(), ..response });
         }
+
         match self.operation(Operation::Txn(request.clone()))? {
             Response::Txn(response) => Ok(TxnResponse { header: self.header(), ..response }),
             other => answered_amiss(&other),
@@ -171,6 +176,7 @@ impl Solo {
     pub fn lease_grant(&mut self, request: &LeaseGrantRequest) -> Result<LeaseGrantResponse, Refusal> {
         let id = if request.id == 0 { self.choose_lease() } else { request.id };
         let ttl = request.ttl.max(self.settings.ttl_min_s);
+
         match self.operation(Operation::LeaseGrant(LeaseGrant { id, ttl }))? {
             Response::LeaseGranted { id, ttl_s } => {
                 Ok(LeaseGrantResponse { header: self.header(), id, ttl: ttl_s, error: String::new() })
@@ -191,6 +197,7 @@ impl Solo {
         let header = self.header();
         let id = LeaseId(request.id);
         self.lessor.renewal_announced([id], self.now);
+
         let ttl = loop {
             match self.lessor.renew(id, self.now, self.now) {
                 Renewal::Renewed { ttl_s } => break ttl_s,
@@ -203,9 +210,10 @@ impl Solo {
                 Renewal::ForgetCheckpoint { epoch, ttl_s } => {
                     self.checkpoint(vec![LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s }]);
                 }
-                Renewal::NotLeader => unreachable!("one member always leads"),
+                Renewal::NotLeader => unreachable!("a single member is always the leader"),
             }
         };
+
         LeaseKeepAliveResponse { header, id: request.id, ttl }
     }
 
@@ -214,6 +222,7 @@ impl Solo {
         let id = LeaseId(request.id);
         let mut response =
             LeaseTimeToLiveResponse { header: self.header(), id: id.0, ttl: -1, ..Default::default() };
+
         if let Some(remaining) = self.lessor.remaining(id, self.now) {
             response.ttl = remaining.remaining_s;
             response.granted_ttl = remaining.granted_s;
@@ -226,7 +235,7 @@ impl Solo {
 
     /// Returns all leases, the earliest deadline first.
     pub fn leases(&self) -> LeaseLeasesResponse {
-        let ids = self.lessor.ids_by_deadline().expect("one member always leads");
+        let ids = self.lessor.ids_by_deadline().expect("a single member is always the leader");
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
         LeaseLeasesResponse { header: self.header(), leases }
     }
@@ -266,14 +275,20 @@ impl Solo {
         let end = self.now.plus(ms);
         while let Some(due) = self.lessor.next_due().filter(|due| *due <= end) {
             self.now = self.now.max(due);
+
             let due = self.lessor.checkpoints_due(self.now, usize::MAX).into_iter();
-            let remaining =
-                due.map(|it| LeaseRemaining { id: it.id.0, epoch: it.epoch, remaining_ttl: it.remaining_s });
+            let remaining = due.map(|checkpoint| LeaseRemaining {
+                id: checkpoint.id.0,
+                epoch: checkpoint.epoch,
+                remaining_ttl: checkpoint.remaining_s,
+            });
             self.checkpoint(remaining.collect());
+
             if self.expire().is_err() {
                 break;
             }
         }
+
         self.now = end;
     }
 
@@ -284,8 +299,9 @@ impl Solo {
         let extension_ms = self.settings.election_timeout_ms;
         let Position { term, index, .. } = self.position;
         self.lessor.promote(term, index, self.now, self.machine.leases().iter(), extension_ms);
-        let alone = QuorumReport { others: Vec::new(), majority: 1 };
-        self.lessor.apply_report(term, &alone, None, usize::MAX, self.now);
+
+        let report = QuorumReport { others: Vec::new(), majority: 1 };
+        self.lessor.apply_report(term, &report, None, usize::MAX, self.now);
     }
 
     /// Removes compacted records of up to `keys_max` keys after `after`. Returns where to continue.
@@ -343,13 +359,14 @@ impl Solo {
         if expired.is_empty() {
             return Ok(());
         }
+
         let leases = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
         let expire = LeaseExpire { term: self.position.term, leases };
-        let answer = self.operation(Operation::LeaseExpire(expire));
-        if answer.is_err() {
+        let result = self.operation(Operation::LeaseExpire(expire));
+        if result.is_err() {
             self.lessor.expiry_failed(expired.into_iter().map(|(id, _)| id), self.now);
         }
-        answer.map(|_| ())
+        result.map(|_| ())
     }
 
     fn checkpoint(&mut self, leases: Vec<LeaseRemaining>) {
@@ -362,5 +379,5 @@ impl Solo {
 
 /// Panics because the machine returned a response of another kind.
 fn answered_amiss<T>(response: &Response) -> T {
-    panic!("the machine answered another operation: {response:?}")
+    panic!("unexpected response type: {response:?}")
 }

@@ -1,5 +1,5 @@
-//! Properties of transactions, and the execution of read-only ones. [`crate::Execution`] applies the
-//! others.
+//! Properties of transactions, and the execution of read-only ones. [`crate::Execution`] applies
+//! the others.
 
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::response_op::Response as OpResponse;

@@ -28,7 +28,7 @@
 //! - *Reading*: behind, and the cursor is older than the ring. The caller reads the store from the
 //!   cursor up to the start of the ring and passes the result in. The cursor moves after it, and
 //!   the watcher is behind again.
-//! - *Overtaken*: the requested revisions were already compacted. Only its cancellation remains to
+//! - *Compacted*: the requested revisions were already compacted. Only its cancellation remains to
 //!   be sent.
 //! - *Ended*: cancelled by a compaction, and remembered until its client cancels it too.
 //!
@@ -225,9 +225,9 @@ impl Watchers {
 
     pub fn open_stream(&mut self) -> StreamId {
         self.opened += 1;
-        let opened = self.opened;
-        let slot = self.streams.insert_with(|slot| Stream::new(StreamId { slot, opened }));
-        StreamId { slot, opened }
+        let generation = self.opened;
+        let slot = self.streams.insert_with(|slot| Stream::new(StreamId { slot, opened: generation }));
+        StreamId { slot, opened: generation }
     }
 
     /// Removes a stream and its watchers. Closing it twice has no effect.
@@ -249,17 +249,18 @@ impl Watchers {
         false
     }
 
-    /// Cancels a watcher. Returns true if it existed and its client must be told.
+    /// Cancels a watcher. Returns true if it existed and its client must be notified.
     pub fn cancel(&mut self, id: StreamId, watch_id: WatchId) -> bool {
         let Some(stream) = self.stream(id) else { return false };
         let Some(slot) = stream.watchers.remove(&watch_id) else { return false };
         stream.outbox.retain(|delivery| delivery.watch_id != watch_id);
         let watcher = self.forget(slot);
-        let stream = self.streams.get_mut(id.slot).expect("it was just seen");
+
+        let stream = self.streams.get_mut(id.slot).expect("the stream is open");
         if watcher.queued
-            && let Some(at) = stream.turns.iter().position(|turn| *turn == Turn::Watcher(slot))
+            && let Some(position) = stream.turns.iter().position(|turn| *turn == Turn::Watcher(slot))
         {
-            stream.turns.remove(at);
+            stream.turns.remove(position);
         }
         if watcher.state == State::Reading {
             stream.reading -= 1;
@@ -296,22 +297,25 @@ impl Watchers {
     /// Notes that a snapshot moved the store to revision `current`. Changes in between are only in
     /// the store. Returns the streams to wake, like [`Watchers::publish`].
     pub fn restored(&mut self, current: Revision, compacted: Revision) -> &[StreamId] {
-        assert!(current >= self.current, "a restored store is not older than what was applied");
-        let told_from = self.marked.next();
+        assert!(current >= self.current, "a snapshot must not be older than the applied state");
+
+        let first_unmarked = self.marked.next();
         self.current = current;
         self.marked = current;
         self.queued.clear();
         self.next_slot = None;
         self.compacted(compacted);
         self.ring.restart(current.next());
+
         self.woken.clear();
         for (slot, watcher) in self.watchers.iter_mut() {
             if watcher.state != State::Synced || watcher.cursor > current {
                 continue;
             }
-            watcher.fall_behind(told_from);
+            watcher.fall_behind(first_unmarked);
             self.woken.extend(publish::schedule(&mut self.streams, slot, watcher));
         }
+
         self.wake_for_progress();
         &self.woken
     }
@@ -354,9 +358,10 @@ impl Watchers {
             stats.pending += watcher.pending.len();
             let slow = !matches!(watcher.state, State::Synced | State::Ended);
             stats.slow += usize::from(slow);
-            let untold = if slow { Some(&watcher.cursor) } else { watcher.pending.front() };
+
+            let unsent = if slow { Some(&watcher.cursor) } else { watcher.pending.front() };
             stats.lag =
-                stats.lag.max(untold.map_or(0, |untold| (self.current.0 + 1 - untold.0).max(0) as u64));
+                stats.lag.max(unsent.map_or(0, |unsent| (self.current.0 + 1 - unsent.0).max(0) as u64));
         }
     }
 
@@ -366,16 +371,16 @@ impl Watchers {
 
     /// Removes a watcher from everything except its stream.
     fn forget(&mut self, slot: u32) -> Watcher {
-        let watcher = self.watchers.remove(slot).expect("a stream names only its live watchers");
+        let watcher = self.watchers.remove(slot).expect("a stream's watcher exists");
         if watcher.state != State::Ended {
             self.leave_index(watcher.group, watcher.seat);
         }
         watcher
     }
 
-    fn leave_index(&mut self, group: Group, seat: u32) {
-        if let Some(moved) = self.index.remove(group, seat) {
-            self.watchers.get_mut(moved).expect("the index names only live watchers").seat = seat;
+    fn leave_index(&mut self, group: Group, group_index: u32) {
+        if let Some(moved) = self.index.remove(group, group_index) {
+            self.watchers.get_mut(moved).expect("an indexed watcher exists").seat = group_index;
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Access of a caller at one state, and the permissions that each request needs. Commands, reads
-//! and watches all use these functions, so that no request is judged differently from another.
+//! and watches all use these functions, so that no request is checked differently from another.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
@@ -58,12 +58,13 @@ impl Access<'_> {
         self.keys(Need::Read, &request.key, &request.range_end)
     }
 
-    /// Judges a read-only or a writing transaction. Both branches count, whichever is taken, and
+    /// Checks a read-only or a writing transaction. Both branches count, whichever is taken, and
     /// nested transactions too.
     pub fn txn(self, txn: &TxnRequest, leases: &Leases) -> Judged {
         if self == Access::Full {
             return Ok(());
         }
+
         for compare in &txn.compare {
             self.keys(Need::Read, &compare.key, &compare.range_end)?;
         }
@@ -85,7 +86,7 @@ impl Access<'_> {
         self.lease_keys(lease, Need::Write)
     }
 
-    /// Judges a request for a lease's remaining time. Only its keys need a permission.
+    /// Checks a request for a lease's remaining time. Only its keys need a permission.
     pub fn time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> Judged {
         self.any_user()?;
         match leases.get(id).filter(|_| with_keys) {
@@ -94,7 +95,7 @@ impl Access<'_> {
         }
     }
 
-    /// Judges the renewal or revocation of a lease. An unknown lease is no secret.
+    /// Checks the renewal or revocation of a lease. An unknown lease needs no permission.
     pub fn renew(self, id: LeaseId, leases: &Leases) -> Judged {
         if self == Access::Full {
             return Ok(());
@@ -103,7 +104,7 @@ impl Access<'_> {
         leases.get(id).map_or(Ok(()), |lease| self.lease(lease))
     }
 
-    /// Judges a request for a list of all leases.
+    /// Checks a request for a list of all leases.
     pub fn all_leases(self, leases: &Leases) -> Judged {
         self.any_user()?;
         if self == Access::Full {
@@ -112,29 +113,33 @@ impl Access<'_> {
         leases.iter().try_for_each(|(_, lease)| self.lease_keys(lease, Need::Read))
     }
 
-    /// Judges a command of the server's own services.
+    /// Checks a command of the server's own services.
     pub fn claims(self, claims: &Claims, leases: &Leases) -> Judged {
         self.any_user()?;
         if claims.root {
             self.root()?;
         }
+
         for claim in &claims.keys {
             let need = if claim.write { Need::Write } else { Need::Read };
             self.keys(need, &claim.key, &claim.range_end)?;
         }
-        let claimed = claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id)));
-        claimed.into_iter().try_for_each(|lease| self.lease(lease))
+
+        let mut claimed = claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id)));
+        claimed.try_for_each(|lease| self.lease(lease))
     }
 
-    /// Judges a command with its guards.
+    /// Checks a command with its guards.
     pub fn command(self, command: &Command, leases: &Leases) -> Judged {
         let Some(operation) = command.operation.as_ref().filter(|_| self != Access::Full) else {
             return Ok(());
         };
+
         command.guards.iter().try_for_each(|guard| self.guard(guard))?;
         if let Some(claims) = &command.claims {
             return self.claims(claims, leases);
         }
+
         match operation {
             Operation::Put(put) => self.put(put, leases),
             Operation::DeleteRange(delete) => self.delete_range(delete),
@@ -158,6 +163,7 @@ impl Access<'_> {
         if put.prev_kv {
             self.keys(Need::Read, &put.key, &[])?;
         }
+
         match leases.get(LeaseId(put.lease)) {
             Some(lease) => self.lease(lease),
             None => Ok(()),
@@ -169,17 +175,19 @@ impl Access<'_> {
         if delete.prev_kv { self.keys(Need::Read, &delete.key, &delete.range_end) } else { Ok(()) }
     }
 
-    /// Judges a guard. Whoever may use a lock may also check its own grant.
+    /// Checks the caller's permission for a guard. Write access to a lock also allows guarding on
+    /// it.
     fn guard(self, guard: &Compare) -> Judged {
-        let usable = is_internal(&guard.key) && self.keys(Need::Write, &guard.key, &guard.range_end).is_ok();
-        if usable { Ok(()) } else { self.keys(Need::Read, &guard.key, &guard.range_end) }
+        let may_write =
+            is_internal(&guard.key) && self.keys(Need::Write, &guard.key, &guard.range_end).is_ok();
+        if may_write { Ok(()) } else { self.keys(Need::Read, &guard.key, &guard.range_end) }
     }
 
-    /// Judges a lease by its keys. Only the lease's owner may change one that has keys of the
+    /// Checks a lease by its keys. Only the lease's owner may change one that has keys of the
     /// server's own services.
     fn lease_keys(self, lease: &Lease, need: Need) -> Judged {
         let Access::Limited(name, _) = self else { return self.any_user() };
-        let owns = match &lease.owner {
+        let is_owner = match &lease.owner {
             LeaseOwner::User(owner) => **owner == *name,
             // The lease was granted while authentication was off. Its holder is a user by now, and
             // must not lose it.
@@ -187,7 +195,8 @@ impl Access<'_> {
             LeaseOwner::Internal => false,
         };
 
-        // A lease may have millions of keys. Usually one permission covers all that are not internal.
+        // A lease may have millions of keys. Usually one permission covers all that are not
+        // internal.
         let bounds = internal::interval();
         let (start, end) = bounds.as_request();
         self.client_keys(need, lease, &[], Excluded(start))?;
@@ -195,8 +204,8 @@ impl Access<'_> {
 
         for key in lease.keys.range::<[u8], _>(bounds.bounds()) {
             match need {
-                Need::Read if owns => {}
-                Need::Write if !owns => return Err(AuthRefusal::PermissionDenied),
+                Need::Read if is_owner => {}
+                Need::Write if !is_owner => return Err(AuthRefusal::PermissionDenied),
                 Need::Write if is_session_record(key) => {}
                 Need::Read | Need::Write => self.keys(need, key, &[])?,
             }

@@ -1,5 +1,5 @@
-//! Changes of users and roles, with etcd's checks in etcd's order. Whoever proposes one was already
-//! found to have the role `root`.
+//! Changes of users and roles, with etcd's checks in etcd's order. The caller has already checked
+//! that the author has the role `root`.
 
 use tenure_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserGrantRoleRequest,
@@ -37,6 +37,7 @@ impl Auth {
             Change::RoleGrantPermission(grant) => self.grant_permission(grant)?,
             Change::RoleRevokePermission(revoke) => self.revoke_permission(revoke)?,
         };
+
         self.revision += 1;
         writes.push(self.stored());
         Ok(writes)
@@ -49,6 +50,7 @@ impl Auth {
                 return Err(AuthRefusal::RootRoleMissing);
             }
         }
+
         let mut writes = Vec::new();
         if !self.enabled {
             self.enabled = true;
@@ -68,6 +70,7 @@ impl Auth {
         if self.users.contains_key(&add.name) {
             return Err(AuthRefusal::UserExists);
         }
+
         let user = User {
             password_hash: Secret(if add.no_password {
                 Default::default()
@@ -94,6 +97,7 @@ impl Auth {
     fn change_password(&mut self, change: &PasswordChange) -> Changed {
         let credential = self.revision + 1;
         let user = self.users.get_mut(&change.name).ok_or(AuthRefusal::UserNotFound)?;
+
         if !user.no_password || change.recovery {
             user.no_password = false;
             user.password_hash = Secret(change.password_hash.clone());
@@ -111,6 +115,7 @@ impl Auth {
         if !user.roles.insert(grant.role.clone()) {
             return Ok(None);
         }
+
         self.refresh(&grant.user);
         Ok(Some(vec![self.stored_user(&grant.user)]))
     }
@@ -119,10 +124,12 @@ impl Auth {
         if self.enabled && revoke.name == ROOT && revoke.role == ROOT {
             return Err(AuthRefusal::InvalidManagement);
         }
+
         let user = self.users.get_mut(&revoke.name).ok_or(AuthRefusal::UserNotFound)?;
         if !user.roles.remove(&revoke.role) {
             return Err(AuthRefusal::RoleNotGranted);
         }
+
         self.refresh(&revoke.name);
         Ok(vec![self.stored_user(&revoke.name)])
     }
@@ -134,6 +141,7 @@ impl Auth {
         if self.roles.contains_key(name) {
             return Err(AuthRefusal::RoleExists);
         }
+
         self.roles.insert(name.to_owned(), Role::default());
         Ok(vec![self.stored_role(name)])
     }
@@ -144,6 +152,7 @@ impl Auth {
             return Err(AuthRefusal::InvalidManagement);
         }
         self.roles.remove(name).ok_or(AuthRefusal::RoleNotFound)?;
+
         let mut writes = vec![self.stored_role(name)];
         for user in self.users_with(name) {
             if let Some(user) = self.users.get_mut(&user) {
@@ -164,6 +173,7 @@ impl Auth {
         if key.is_empty() || is_empty {
             return Err(AuthRefusal::InvalidManagement);
         }
+
         let role = self.roles.get_mut(&grant.name).ok_or(AuthRefusal::RoleNotFound)?;
         role.permissions.insert((key.clone(), range_end.clone()), permission.perm_type);
         Ok(self.role_changed(&grant.name))
@@ -184,7 +194,7 @@ impl Auth {
     }
 
     fn users_with(&self, role: &str) -> Vec<String> {
-        let having = self.users.iter().filter(|(_, user)| user.roles.contains(role));
-        having.map(|(name, _)| name.clone()).collect()
+        let users = self.users.iter().filter(|(_, user)| user.roles.contains(role));
+        users.map(|(name, _)| name.clone()).collect()
     }
 }

@@ -12,7 +12,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Unites the permissions. One with an empty key or an empty interval grants nothing. Earlier
+    /// Merges the permissions. One with an empty key or an empty interval grants nothing. Earlier
     /// versions of etcd could store such permissions.
     pub fn of(permissions: impl Iterator<Item = Permission>) -> Rights {
         let mut read = Vec::new();
@@ -27,6 +27,7 @@ impl Rights {
                 write.push(span);
             }
         }
+
         Rights { read: Spans::unite(read), write: Spans::unite(write) }
     }
 
@@ -74,19 +75,20 @@ struct Spans(Box<[Span]>);
 impl Spans {
     fn unite(mut spans: Vec<Span>) -> Spans {
         spans.sort_unstable();
-        let mut united: Vec<Span> = Vec::with_capacity(spans.len());
+
+        let mut merged: Vec<Span> = Vec::with_capacity(spans.len());
         for span in spans {
-            match united.last_mut() {
+            match merged.last_mut() {
                 Some(last) if last.end.as_ref().is_none_or(|end| *end >= span.start) => {
-                    if last.end.is_some() && span.end.as_ref().is_none_or(|end| Some(end) > last.end.as_ref())
-                    {
+                    let extends = span.end.as_ref().is_none_or(|end| Some(end) > last.end.as_ref());
+                    if last.end.is_some() && extends {
                         last.end = span.end;
                     }
                 }
-                _ => united.push(span),
+                _ => merged.push(span),
             }
         }
-        Spans(united.into())
+        Spans(merged.into())
     }
 
     /// Returns the last interval that starts at or before the key.
@@ -99,9 +101,10 @@ impl Spans {
     fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some(span) = self.starting_by(key) else { return false };
         let Some(end) = &span.end else { return true };
+
         match range_end {
             [0] => false,
-            asked if asked > key => asked <= &end[..],
+            requested_end if requested_end > key => requested_end <= &end[..],
             _ => key < &end[..],
         }
     }

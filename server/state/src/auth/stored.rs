@@ -13,6 +13,7 @@ impl Auth {
     pub fn to_bytes(&self) -> Vec<u8> {
         let users = self.users.keys().map(|name| self.stored_user(name));
         let roles = self.roles.keys().map(|name| self.stored_role(name));
+
         let mut bytes = Vec::new();
         for write in [self.stored(), self.stored_signing_key()].into_iter().chain(users).chain(roles) {
             let Write::Meta { value: Some(value), .. } = write else { continue };
@@ -54,7 +55,9 @@ impl Auth {
 
     pub(crate) fn restore(&mut self, stored: StoredAuth) {
         let StoredAuth { enabled, revision, disabled_at } = stored;
-        (self.enabled, self.revision, self.disabled_at) = (enabled, revision, disabled_at);
+        self.enabled = enabled;
+        self.revision = revision;
+        self.disabled_at = disabled_at;
     }
 
     pub(crate) fn restore_signing_key(&mut self, key: &[u8]) {

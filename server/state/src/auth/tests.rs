@@ -78,6 +78,7 @@ fn secured() -> Solo {
     let mut solo = Solo::default();
     let raise = LevelRaise { level: level::LATEST, members: Vec::new() };
     as_author(&mut solo, None, Operation::LevelRaise(raise)).unwrap();
+
     for setup in [
         add("root"),
         give("root", "root"),
@@ -94,14 +95,16 @@ fn secured() -> Solo {
 }
 
 #[test]
-fn a_command_needs_a_user_with_the_permission() {
+fn command_requires_user_with_permission() {
     let mut solo = secured();
+
     assert_eq!(run(&mut solo, "", put("/app/a")), denied(AuthRefusal::UserEmpty));
     assert_eq!(run(&mut solo, "app", put("/app/a")), Ok(()));
     assert_eq!(run(&mut solo, "app", put("other")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", put("shared")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "root", put("other")), Ok(()));
     assert_eq!(as_author(&mut solo, None, put("other")), Ok(()), "the cluster itself");
+
     let compact = Operation::Compact(CompactionRequest { revision: 2, physical: false });
     assert_eq!(run(&mut solo, "app", compact), denied(AuthRefusal::PermissionDenied));
     assert_eq!(change(&mut solo, "app", add("friend")), denied(AuthRefusal::PermissionDenied));
@@ -109,62 +112,70 @@ fn a_command_needs_a_user_with_the_permission() {
 }
 
 #[test]
-fn a_token_is_void_only_after_a_change_of_its_own_user() {
+fn token_is_invalidated_only_by_change_of_its_user() {
     let mut solo = secured();
     let issued = solo.machine().auth().revision();
-    let as_of_then = |solo: &mut Solo| as_author(solo, Some(author("app", issued)), put("/app/a"));
+    let put_with_old_token = |solo: &mut Solo| as_author(solo, Some(author("app", issued)), put("/app/a"));
+
     change(&mut solo, "root", add("other")).unwrap();
     change(&mut solo, "root", give("other", "app")).unwrap();
-    assert_eq!(as_of_then(&mut solo), Ok(()));
+    assert_eq!(put_with_old_token(&mut solo), Ok(()));
+
     let password = PasswordChange { name: "app".to_owned(), password_hash: "new".into(), recovery: false };
     change(&mut solo, "root", Change::PasswordChange(password)).unwrap();
-    assert_eq!(as_of_then(&mut solo), denied(AuthRefusal::InvalidToken));
+    assert_eq!(put_with_old_token(&mut solo), denied(AuthRefusal::InvalidToken));
     assert_eq!(run(&mut solo, "app", put("/app/a")), Ok(()), "authenticated again");
 
     let issued = solo.machine().auth().revision();
     change(&mut solo, "root", Change::UserDelete("app".to_owned())).unwrap();
     assert_eq!(run(&mut solo, "app", put("/app/a")), denied(AuthRefusal::InvalidToken));
+
     change(&mut solo, "root", add("app")).unwrap();
     change(&mut solo, "root", give("app", "app")).unwrap();
-    let earlier = as_author(&mut solo, Some(author("app", issued)), put("/app/a"));
-    assert_eq!(earlier, denied(AuthRefusal::InvalidToken), "another user of the same name");
+    let stale = as_author(&mut solo, Some(author("app", issued)), put("/app/a"));
+    assert_eq!(stale, denied(AuthRefusal::InvalidToken), "another user of the same name");
+
     let certificate = Some(author("app", BY_CERTIFICATE));
     assert_eq!(as_author(&mut solo, certificate, put("/app/a")), Ok(()));
-    let stranger = Some(author("stranger", BY_CERTIFICATE));
-    assert_eq!(as_author(&mut solo, stranger, put("/app/a")), denied(AuthRefusal::PermissionDenied));
+    let unknown_user = Some(author("stranger", BY_CERTIFICATE));
+    assert_eq!(as_author(&mut solo, unknown_user, put("/app/a")), denied(AuthRefusal::PermissionDenied));
 }
 
 #[test]
-fn tokens_do_not_outlive_authentication() {
+fn disabling_authentication_invalidates_tokens() {
     let mut solo = secured();
     let issued = solo.machine().auth().revision();
+
     change(&mut solo, "root", Change::Disable(true)).unwrap();
     assert_eq!(run(&mut solo, "", put("other")), Ok(()));
+
     change(&mut solo, "", Change::Enable(AuthEnable::default())).unwrap();
-    let earlier = as_author(&mut solo, Some(author("root", issued)), put("other"));
-    assert_eq!(earlier, denied(AuthRefusal::InvalidToken));
+    let stale = as_author(&mut solo, Some(author("root", issued)), put("other"));
+    assert_eq!(stale, denied(AuthRefusal::InvalidToken));
 }
 
 #[test]
-fn an_alarm_replaces_no_permission() {
+fn permissions_are_checked_before_alarms() {
     let mut solo = secured();
     run(&mut solo, "root", put("secret")).unwrap();
     let alarm =
         AlarmRequest { action: AlarmAction::Activate.into(), member_id: 0, alarm: AlarmType::Nospace.into() };
     run(&mut solo, "root", Operation::Alarm(alarm)).unwrap();
+
     assert_eq!(run(&mut solo, "app", delete("secret", "")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(change(&mut solo, "app", Change::Disable(true)), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", put("/app/a")), Err(Refusal::NoSpace));
 }
 
 #[test]
-fn a_lease_is_changed_by_whoever_may_write_its_keys() {
+fn lease_change_requires_write_access_to_its_keys() {
     let mut solo = secured();
     let grant = |id| Operation::LeaseGrant(LeaseGrant { id, ttl: 60 });
     let attach = |key: &str, lease| {
         Operation::Put(PutRequest { key: key.to_owned().into(), lease, ..PutRequest::default() })
     };
     let revoke = |id| Operation::LeaseRevoke(LeaseRevoke { id });
+
     run(&mut solo, "root", grant(1)).unwrap();
     run(&mut solo, "root", attach("secret", 1)).unwrap();
     assert_eq!(run(&mut solo, "app", attach("/app/a", 1)), denied(AuthRefusal::PermissionDenied));
@@ -194,7 +205,7 @@ fn a_lease_is_changed_by_whoever_may_write_its_keys() {
 #[test]
 fn claims_replace_the_permissions_for_keys() {
     let mut solo = secured();
-    let own = |key: &str, write| Command {
+    let claiming = |key: &str, write| Command {
         author: Some(author("app", u64::MAX)),
         claims: Some(Claims {
             keys: vec![KeyClaim { key: key.to_owned().into(), range_end: "".into(), write }],
@@ -203,17 +214,19 @@ fn claims_replace_the_permissions_for_keys() {
         operation: Some(put("/_tenure/lock/a/state")),
         ..Command::default()
     };
-    assert_eq!(solo.apply(&own("/app/a", true)).answer.map(drop), Ok(()));
-    assert_eq!(solo.apply(&own("shared", false)).answer.map(drop), Ok(()));
-    let refused = solo.apply(&own("shared", true)).answer.map(drop);
+
+    assert_eq!(solo.apply(&claiming("/app/a", true)).answer.map(drop), Ok(()));
+    assert_eq!(solo.apply(&claiming("shared", false)).answer.map(drop), Ok(()));
+    let refused = solo.apply(&claiming("shared", true)).answer.map(drop);
     assert_eq!(refused, denied(AuthRefusal::PermissionDenied));
 }
 
 #[test]
-fn the_administrators_cannot_be_locked_out() {
+fn root_cannot_be_locked_out() {
     let mut solo = secured();
     let invalid = denied(AuthRefusal::InvalidManagement);
     let revoke = AuthUserRevokeRoleRequest { name: "root".to_owned(), role: "root".to_owned() };
+
     for attempt in [
         Change::UserDelete("root".to_owned()),
         Change::RoleDelete("root".to_owned()),
@@ -231,12 +244,13 @@ fn users_and_roles_survive_a_restart() {
     change(&mut solo, "root", Change::RoleDelete("spare".to_owned())).unwrap();
     change(&mut solo, "root", add("gone")).unwrap();
     change(&mut solo, "root", Change::UserDelete("gone".to_owned())).unwrap();
+
     let restarted = Solo::restore(Settings::default(), solo.memory().clone(), solo.now());
     assert_eq!(restarted.machine().auth(), solo.machine().auth());
 }
 
 #[test]
-fn no_message_ends_a_replica() {
+fn empty_auth_changes_do_not_panic() {
     let empty = [
         Change::Enable(Default::default()),
         Change::Disable(false),
@@ -254,16 +268,17 @@ fn no_message_ends_a_replica() {
         }),
         Change::RoleRevokePermission(Default::default()),
     ];
+
     let mut solo = secured();
     for change in empty.map(Some).into_iter().chain([None]) {
         let operation = Operation::AuthChange(AuthChange { change });
         assert!(run(&mut solo, "", operation.clone()).is_err());
-        let _either = run(&mut solo, "root", operation);
+        let _result = run(&mut solo, "root", operation);
     }
 }
 
 #[test]
-fn earlier_versions_in_the_cluster_forbid_changes() {
+fn auth_changes_require_feature_level() {
     let mut solo = Solo::default();
     assert_eq!(change(&mut solo, "", add("root")), Err(Refusal::AuthNotKnownByAll));
 }
@@ -293,8 +308,8 @@ fn granted() -> impl Strategy<Value = Vec<Permission>> {
 /// Returns all keys that could lie between two others here, and one behind all of them.
 fn all_keys() -> Vec<String> {
     let letters = ["a", "b", "c"];
-    let twice = letters.iter().flat_map(|first| letters.iter().map(move |second| format!("{first}{second}")));
-    let short: Vec<String> = letters.iter().map(|letter| (*letter).to_owned()).chain(twice).collect();
+    let pairs = letters.iter().flat_map(|first| letters.iter().map(move |second| format!("{first}{second}")));
+    let short: Vec<String> = letters.iter().map(|letter| (*letter).to_owned()).chain(pairs).collect();
     short.iter().flat_map(|key| [key.clone(), format!("{key}\0")]).chain(["zz".to_owned()]).collect()
 }
 
@@ -320,6 +335,7 @@ fn operation(depth: u32) -> BoxedStrategy<RequestOp> {
     if depth == 0 {
         return simple.boxed();
     }
+
     let ops = || prop::collection::vec(operation(depth - 1), 0..3);
     let nested = (prop::option::of(key()), ops(), ops()).prop_map(|(compared, success, failure)| {
         let compare = compared.into_iter().map(|key| Compare { key: key.into(), ..Default::default() });
@@ -347,32 +363,36 @@ proptest! {
     ) {
         let rights = Rights::of(permissions.clone().into_iter());
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-        for (reads, told) in [(true, rights.may_read(key.as_bytes(), end.as_bytes())),
+
+        for (reads, allowed) in [(true, rights.may_read(key.as_bytes(), end.as_bytes())),
                               (false, rights.may_write(key.as_bytes(), end.as_bytes()))] {
             let is_empty = !end.is_empty() && end != "\0" && end <= key;
-            let asked = |candidate: &String| {
+            let requested = |candidate: &String| {
                 if is_empty { *candidate == key } else { lies_in(candidate, &key, &end) }
             };
             let covered = |candidate: &String| permissions.iter().any(|permission| {
                 let (can_read, can_write) = allows(permission.perm_type);
-                let counts = if reads { can_read } else { can_write };
-                counts && lies_in(candidate, &text(&permission.key), &text(&permission.range_end))
+                let applies = if reads { can_read } else { can_write };
+                applies && lies_in(candidate, &text(&permission.key), &text(&permission.range_end))
             });
+
             let all = all_keys();
-            prop_assert_eq!(told, all.iter().filter(|key| asked(key)).all(covered));
+            prop_assert_eq!(allowed, all.iter().filter(|key| requested(key)).all(covered));
         }
     }
 
     #[test]
-    fn a_transaction_is_allowed_if_each_part_is(permissions in granted(), op in operation(3)) {
+    fn txn_is_allowed_if_every_operation_is(permissions in granted(), op in operation(3)) {
         let rights = Rights::of(permissions.into_iter());
-        let (access, leases) = (Access::Limited("app", &rights), crate::lease::Leases::default());
-        let alone = |op: RequestOp| {
+        let access = Access::Limited("app", &rights);
+        let leases = crate::lease::Leases::default();
+        let authorize = |op: RequestOp| {
             access.txn(&TxnRequest { success: vec![op], ..TxnRequest::default() }, &leases)
         };
+
         let mut compared = Vec::new();
-        let each = parts(&op, &mut compared).into_iter().all(|part| alone(part).is_ok())
+        let each = parts(&op, &mut compared).into_iter().all(|part| authorize(part).is_ok())
             && compared.iter().all(|key| rights.may_read(key, &[]));
-        prop_assert_eq!(alone(op).is_ok(), each);
+        prop_assert_eq!(authorize(op).is_ok(), each);
     }
 }

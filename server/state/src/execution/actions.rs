@@ -104,6 +104,7 @@ impl Actions {
         if self.read_allowance.0 > Effort::STEP.0 {
             scan.admit();
         }
+
         if scan.try_complete(machine.index(), &self.draft.records(records), &mut self.read_allowance)? {
             return Ok(scan.finish());
         }
@@ -143,6 +144,7 @@ impl Actions {
             self.deletion = Some(deletion);
             return Ok(());
         }
+
         let Deletion { deleted, prev_kvs, .. } = deletion;
         let header = self.draft.header();
         self.response.push(OpResponse::ResponseDeleteRange(DeleteRangeResponse {
@@ -172,7 +174,8 @@ impl Actions {
 }
 
 impl Deletion {
-    /// Returns as many keys as the effort can delete, and notes where to continue if there are more.
+    /// Returns as many keys as the effort can delete, and notes where to continue if there are
+    /// more.
     fn take<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {
         let mut taken: Vec<Key> = Vec::new();
         for key in keys {

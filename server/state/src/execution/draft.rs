@@ -47,8 +47,8 @@ pub struct Commit {
 }
 
 impl Machine {
-    /// Makes a finished command visible. Returns the removed leases, which take long to drop if they
-    /// had many keys.
+    /// Makes a finished command visible. Returns the removed leases, which take long to drop if
+    /// they had many keys.
     pub fn commit(&mut self, commit: Commit) -> Vec<Lease> {
         if let Some(revision) = commit.revision {
             self.advance(revision);
@@ -78,8 +78,8 @@ impl Draft {
         DraftRecords { draft: self, past }
     }
 
-    /// Returns the header of one operation's response. It has the previous revision until the command
-    /// has changed something.
+    /// Returns the header of one operation's response. It has the previous revision until the
+    /// command has changed something.
     pub fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.commit.revision.unwrap_or(self.base).0, ..Default::default() })
     }
@@ -94,12 +94,12 @@ impl Draft {
     ) -> Result<PutResponse, Fatal> {
         let before = machine.index().get(&put.key).map(|history| history.newest().clone());
         let live = before.as_ref().filter(|newest| !newest.is_tombstone());
-        let kept = match live {
+        let prev_kv = match live {
             Some(newest) if put.prev_kv || put.ignore_value => Some(self.read(newest, records, effort)?),
             _ => None,
         };
 
-        let value = match &kept {
+        let value = match &prev_kv {
             Some(kv) if put.ignore_value => kv.value.clone(),
             _ => put.value.clone(),
         };
@@ -114,7 +114,7 @@ impl Draft {
         };
 
         self.change(&kv, before.as_ref(), machine, effort);
-        Ok(PutResponse { header: self.header(), prev_kv: kept.filter(|_| put.prev_kv) })
+        Ok(PutResponse { header: self.header(), prev_kv: prev_kv.filter(|_| put.prev_kv) })
     }
 
     /// Deletes a key. Returns false if it does not exist.
@@ -149,25 +149,26 @@ impl Draft {
 
     /// Records one change in the index and as an event. Version 0 deletes the key.
     fn change(&mut self, kv: &KeyValue, before: Option<&Newest>, machine: &mut Machine, effort: &mut Effort) {
-        let place = Place { tombstone: kv.version == 0, ..self.next_place() };
+        let record_id = Place { tombstone: kv.version == 0, ..self.next_place() };
         let record = changed_by::record(kv, &self.user);
         effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
 
         let previous = match before {
-            Some(newest) if newest.main == place.main => {
-                machine.previous(&kv.key, place.main, kv.version == 1)
+            Some(newest) if newest.main == record_id.main => {
+                machine.previous(&kv.key, record_id.main, kv.version == 1)
             }
             Some(newest) if !newest.is_tombstone() => {
                 newest.record.get().cloned().map_or(Previous::At(newest.place()), Previous::Record)
             }
             _ => Previous::Nothing,
         };
+
         let newest = Newest {
-            main: place.main,
+            main: record_id.main,
             create: kv.create_revision,
             version: kv.version,
             lease: kv.lease,
-            sub: place.sub,
+            sub: record_id.sub,
             size: record.len() as u32,
             record: CachedRecord::default(),
         };
@@ -177,8 +178,8 @@ impl Draft {
         if self.events.len() == CHUNK_EVENTS {
             self.full_chunks.push(std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS)));
         }
-        self.events.push(Event { place, key, record, previous });
-        self.commit.revision = Some(place.revision());
+        self.events.push(Event { place: record_id, key, record, previous });
+        self.commit.revision = Some(record_id.revision());
     }
 
     fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId, machine: &mut Machine) {
@@ -224,12 +225,12 @@ struct DraftRecords<'a> {
 }
 
 impl Records for DraftRecords<'_> {
-    fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
-        if place.revision() <= self.draft.base {
-            return self.past.record(place);
+    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+        if record_id.revision() <= self.draft.base {
+            return self.past.record(record_id);
         }
 
-        let sub = place.sub as usize;
+        let sub = record_id.sub as usize;
         let chunk = self.draft.full_chunks.get(sub / CHUNK_EVENTS).unwrap_or(&self.draft.events);
         Ok(chunk.get(sub % CHUNK_EVENTS).map(|event| event.record.clone()))
     }

@@ -27,7 +27,7 @@ pub(super) enum Action {
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
     RemoveLease(LeaseId),
-    /// The proposed expiry of this lease is void.
+    /// The proposed expiry of this lease is stale.
     KeepLease(LeaseId),
 }
 
@@ -55,16 +55,16 @@ impl Plan {
         })
     }
 
-    /// Plans the removal of expired leases. An expiry is void after a change of leader, and if the
+    /// Plans the removal of expired leases. An expiry is stale after a change of leader, and if the
     /// lease's epoch has changed, as it does when the id is granted again.
-    pub fn expire(expire: &LeaseExpire, at: Position, machine: &Machine) -> Plan {
+    pub fn expire(expire: &LeaseExpire, position: Position, machine: &Machine) -> Plan {
         let mut actions = VecDeque::with_capacity(expire.leases.len());
         let mut removed = BTreeSet::new();
 
         for expired in &expire.leases {
             let id = LeaseId(expired.id);
             let Some(lease) = machine.leases().get(id).filter(|_| !removed.contains(&id)) else { continue };
-            if expire.term == at.term && lease.epoch == expired.epoch {
+            if expire.term == position.term && lease.epoch == expired.epoch {
                 removed.insert(id);
                 actions.push_back(Action::RemoveLease(id));
             } else {
@@ -148,8 +148,8 @@ fn check(actions: &VecDeque<Action>, machine: &Machine) -> Result<(), Refusal> {
 
 /// Checks that the lease named in a put exists.
 fn check_lease(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
-    let named = put.lease != 0 && !put.ignore_lease;
-    if named && machine.leases().get(LeaseId(put.lease)).is_none() {
+    let has_lease = put.lease != 0 && !put.ignore_lease;
+    if has_lease && machine.leases().get(LeaseId(put.lease)).is_none() {
         return Err(Refusal::LeaseNotFound);
     }
     Ok(())
@@ -157,8 +157,8 @@ fn check_lease(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
 
 /// Checks that the key exists if the put keeps its value or lease.
 fn check_kept(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
-    let keeps = put.ignore_value || put.ignore_lease;
-    if keeps && machine.index().get(&put.key).and_then(|history| history.live()).is_none() {
+    let needs_existing_key = put.ignore_value || put.ignore_lease;
+    if needs_existing_key && machine.index().get(&put.key).and_then(|history| history.live()).is_none() {
         return Err(Refusal::KeyNotFound);
     }
     Ok(())

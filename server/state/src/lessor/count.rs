@@ -1,4 +1,4 @@
-//! The leader's count of all leases, with their places in the two queues.
+//! The leader's timers for all leases, with their entries in the deadline and checkpoint queues.
 
 use std::collections::BTreeMap;
 
@@ -25,28 +25,28 @@ pub struct Count {
 }
 
 impl Count {
-    /// Builds the count of a new leader, which takes long for many leases. See
+    /// Builds the timers of a new leader, which takes long for many leases. See
     /// [`super::Lessor::promote`].
     pub fn new<'a>(
         term: u64,
-        followed: u64,
+        applied_index: u64,
         now: Millis,
         leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>,
         extension_ms: u64,
-        pace: &Pace,
+        limits: &Pace,
     ) -> Count {
         let mut leases: Vec<(LeaseId, Countdown)> = leases
             .into_iter()
             .map(|(id, lease)| {
-                let mut countdown = Countdown::remembered(lease, now, extension_ms, pace);
+                let mut countdown = Countdown::remembered(lease, now, extension_ms, limits);
                 // For a younger lease, members may still know an older one with the same id.
-                countdown.guessed = lease.epoch <= followed;
+                countdown.guessed = lease.epoch <= applied_index;
                 (id, countdown)
             })
             .collect();
-        spread::spread(&mut leases, pace);
+        spread::spread(&mut leases, limits);
 
-        let mut count = Count {
+        let mut timers = Count {
             term,
             since: now,
             extension_ms,
@@ -56,9 +56,9 @@ impl Count {
             checkpoints: Queue::default(),
         };
         for (id, lease) in leases {
-            count.insert(id, lease);
+            timers.insert(id, lease);
         }
-        count
+        timers
     }
 
     pub(super) fn insert(&mut self, id: LeaseId, mut lease: Countdown) {
@@ -79,12 +79,12 @@ impl Count {
         Some(lease)
     }
 
-    /// Shortens a lease to `owed`, the latest time that a majority knows. This is the only place
-    /// where a deadline moves forward.
-    pub(super) fn apply_report(&mut self, id: LeaseId, owed: Millis, now: Millis) {
-        let guessed = self.leases.get(&id).is_some_and(|lease| lease.guessed && !lease.leaving);
-        if guessed && let Some(mut lease) = self.remove(id) {
-            lease.reported(owed, self.since, self.extension_ms, now);
+    /// Shortens a lease to `deadline`, the latest time that a majority knows. This is the only
+    /// place where a deadline is shortened.
+    pub(super) fn apply_report(&mut self, id: LeaseId, deadline: Millis, now: Millis) {
+        let is_provisional = self.leases.get(&id).is_some_and(|lease| lease.guessed && !lease.leaving);
+        if is_provisional && let Some(mut lease) = self.remove(id) {
+            lease.reported(deadline, self.since, self.extension_ms, now);
             self.insert(id, lease);
         }
     }
@@ -104,26 +104,28 @@ impl Count {
     pub(super) fn settle_deadlines(&mut self) {
         for _ in 0..LOOKS_MAX {
             let Some((due, id)) = self.deadlines.first() else { return };
-            let lease = self.leases.get_mut(&id).expect("a queued lease is counted");
+            let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");
             // A lease that is proposed again is queued at the time of the new attempt, after its
             // deadline.
             if lease.deadline <= due {
                 return;
             }
+
             self.deadlines.remove(due, id);
             self.deadlines.push(lease.deadline, id);
             lease.queued = Some(lease.deadline);
         }
     }
 
-    /// Does the same for the queue of checkpoints, which leaving leases are not part of.
+    /// Does the same for the queue of checkpoints, which expiring leases are not part of.
     pub(super) fn settle_checkpoints(&mut self) {
         for _ in 0..LOOKS_MAX {
             let Some((due, id)) = self.checkpoints.first() else { return };
-            let lease = self.leases.get_mut(&id).expect("a queued lease is counted");
+            let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");
             if lease.checkpoint_due().is_some_and(|at| at <= due) {
                 return;
             }
+
             self.checkpoints.remove(due, id);
             lease.checkpoint_queued = None;
             queue_checkpoint(&mut self.checkpoints, id, lease);
@@ -137,6 +139,7 @@ pub(super) fn queue_checkpoint(queue: &mut Queue, id: LeaseId, lease: &mut Count
     if lease.checkpoint_queued.is_some() {
         return;
     }
+
     if let Some(due) = lease.checkpoint_due() {
         lease.checkpoint_queued = Some(due);
         queue.push(due, id);

@@ -1,4 +1,4 @@
-//! The leader's count of one lease: its deadline, and when to replicate its remaining time.
+//! The leader's timer for one lease: its deadline, and when to replicate its remaining time.
 
 use super::{Millis, Pace};
 use crate::lease::Lease;
@@ -26,13 +26,13 @@ pub(super) struct Countdown {
     pub told: Millis,
     /// The next checkpoint is due when this many seconds are left; 0: none.
     pub mark_s: i64,
-    /// Place in the queue of deadlines; `None` while the removal is being decided.
+    /// Key in the queue of deadlines; `None` while the removal is being decided.
     pub queued: Option<Millis>,
     pub checkpoint_queued: Option<Millis>,
 }
 
 impl Countdown {
-    pub fn granted(ttl_s: i64, epoch: u64, now: Millis, pace: &Pace) -> Countdown {
+    pub fn granted(ttl_s: i64, epoch: u64, now: Millis, limits: &Pace) -> Countdown {
         let deadline = now.plus(to_ms(ttl_s));
         Countdown {
             ttl_s,
@@ -44,41 +44,43 @@ impl Countdown {
             checkpoint_pending: false,
             guessed: false,
             told: Millis(0),
-            mark_s: first_mark_s(ttl_s, pace),
+            mark_s: first_mark_s(ttl_s, limits),
             queued: None,
             checkpoint_queued: None,
         }
     }
 
-    /// Creates the count from the remaining time in the log, as if that had been written now.
-    pub fn remembered(lease: &Lease, now: Millis, extension_ms: u64, pace: &Pace) -> Countdown {
-        let left_s = lease.remembered_s();
-        let mut countdown = Countdown::granted(lease.ttl_s, lease.epoch, now, pace);
-        countdown.undercut = left_s < lease.ttl_s;
+    /// Creates the timer from the remaining time in the log, as if that had been written now.
+    pub fn remembered(lease: &Lease, now: Millis, extension_ms: u64, limits: &Pace) -> Countdown {
+        let remaining_s = lease.remembered_s();
+        let mut countdown = Countdown::granted(lease.ttl_s, lease.epoch, now, limits);
+        countdown.undercut = remaining_s < lease.ttl_s;
         if countdown.undercut {
-            countdown.mark_s = next_mark_s(lease.ttl_s, left_s, pace);
+            countdown.mark_s = next_mark_s(lease.ttl_s, remaining_s, limits);
         }
-        countdown.count_from(now.plus(to_ms(left_s)), now, extension_ms);
+
+        countdown.count_from(now.plus(to_ms(remaining_s)), now, extension_ms);
         countdown
     }
 
-    /// Replaces a provisional deadline by `owed`, the latest time that a majority knows.
-    /// `led_since` is the start of this member's leadership.
-    pub fn reported(&mut self, owed: Millis, led_since: Millis, extension_ms: u64, now: Millis) {
+    /// Replaces a provisional deadline by `base_deadline`, the latest time that a majority knows.
+    /// `leader_since` is the start of this member's leadership.
+    pub fn reported(&mut self, base_deadline: Millis, leader_since: Millis, extension_ms: u64, now: Millis) {
         self.guessed = false;
-        if owed < self.owed {
-            self.count_from(owed, led_since, extension_ms);
+        if base_deadline < self.owed {
+            self.count_from(base_deadline, leader_since, extension_ms);
+
             // Leave the holder time to find the new leader, and allow for replicated times being
             // rounded up to a second.
-            let noticed = led_since.plus(extension_ms).max(now);
-            self.mark_s = self.mark_s.min((owed.since(noticed) / 1_000) as i64);
+            let reconnected_by = leader_since.plus(extension_ms).max(now);
+            self.mark_s = self.mark_s.min((base_deadline.since(reconnected_by) / 1_000) as i64);
         }
     }
 
-    /// Sets the deadline to `owed`, but gives the holder some time to find the new leader.
-    fn count_from(&mut self, owed: Millis, led_since: Millis, extension_ms: u64) {
-        self.owed = owed;
-        self.deadline = owed.max(led_since).plus(extension_ms);
+    /// Sets the deadline to `base_deadline`, but gives the holder some time to find the new leader.
+    fn count_from(&mut self, base_deadline: Millis, leader_since: Millis, extension_ms: u64) {
+        self.owed = base_deadline;
+        self.deadline = base_deadline.max(leader_since).plus(extension_ms);
     }
 
     /// Records that the lease may be renewed at any moment.
@@ -87,13 +89,13 @@ impl Countdown {
         self.told = now.plus(to_ms(self.ttl_s));
     }
 
-    /// Restarts the count with the full TTL. Never shortens a deadline that a change of leader
+    /// Restarts the timer with the full TTL. Never shortens a deadline that a change of leader
     /// extended; the queue relies on this.
-    pub fn restart(&mut self, now: Millis, pace: &Pace) {
+    pub fn restart(&mut self, now: Millis, limits: &Pace) {
         let end = now.plus(to_ms(self.ttl_s));
         self.deadline = self.deadline.max(end);
         self.owed = self.owed.max(end);
-        self.mark_s = first_mark_s(self.ttl_s, pace);
+        self.mark_s = first_mark_s(self.ttl_s, limits);
     }
 
     pub fn checkpoint_due(&self) -> Option<Millis> {
@@ -103,13 +105,14 @@ impl Countdown {
 
     /// Returns the remaining time to replicate, in seconds rounded up; `None` if the full TTL or
     /// nothing is left.
-    pub fn checkpoint(&mut self, now: Millis, pace: &Pace) -> Option<i64> {
+    pub fn checkpoint(&mut self, now: Millis, limits: &Pace) -> Option<i64> {
         let remaining_s = self.owed.since(now).div_ceil(1_000) as i64;
-        self.mark_s = next_mark_s(self.ttl_s, remaining_s, pace);
-        let worth_it = 0 < remaining_s && remaining_s < self.ttl_s;
-        self.undercut |= worth_it;
-        self.checkpoint_pending |= worth_it;
-        worth_it.then_some(remaining_s)
+        self.mark_s = next_mark_s(self.ttl_s, remaining_s, limits);
+
+        let is_needed = 0 < remaining_s && remaining_s < self.ttl_s;
+        self.undercut |= is_needed;
+        self.checkpoint_pending |= is_needed;
+        is_needed.then_some(remaining_s)
     }
 }
 
@@ -117,8 +120,8 @@ impl Countdown {
 /// the TTL, and some check only twice per second. If a lease was not renewed within two fifths, and
 /// a second more than a third, its holder has probably gone. Long leases have a checkpoint at each
 /// interval, even if they are renewed.
-fn first_mark_s(ttl_s: i64, pace: &Pace) -> i64 {
-    let Some(interval_s) = pace.checkpoint_interval_s() else { return 0 };
+fn first_mark_s(ttl_s: i64, limits: &Pace) -> i64 {
+    let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
     let two_fifths = ttl_s.saturating_mul(2) / 5;
     let third_and_one = ttl_s.saturating_add(2) / 3 + 1;
     ttl_s.saturating_sub(two_fifths.max(third_and_one).min(interval_s)).max(0)
@@ -127,10 +130,10 @@ fn first_mark_s(ttl_s: i64, pace: &Pace) -> i64 {
 /// Returns the remaining time of the next checkpoint: when half of the rest or the interval has
 /// passed, but not below an eighth of the TTL. An abandoned lease causes at most three checkpoints,
 /// and one more per interval that it lasts.
-fn next_mark_s(ttl_s: i64, left_s: i64, pace: &Pace) -> i64 {
-    let Some(interval_s) = pace.checkpoint_interval_s() else { return 0 };
-    let mark_s = (left_s / 2).max(left_s.saturating_sub(interval_s));
-    if mark_s > ttl_s / 8 { mark_s } else { 0 }
+fn next_mark_s(ttl_s: i64, remaining_s: i64, limits: &Pace) -> i64 {
+    let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
+    let next_s = (remaining_s / 2).max(remaining_s.saturating_sub(interval_s));
+    if next_s > ttl_s / 8 { next_s } else { 0 }
 }
 
 /// Converts seconds to milliseconds. The machine accepts neither negative TTLs nor any near the end

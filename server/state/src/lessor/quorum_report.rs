@@ -14,15 +14,16 @@ pub struct QuorumReport {
 
 impl QuorumReport {
     /// Returns until when a lease may last: the earliest of the latest times known to any majority,
-    /// or `None` if too few voters know the lease. Every majority includes a voter that was told of
-    /// the last renewal, so none of these times is too early.
-    pub(super) fn until(&self, id: LeaseId, own: Option<Millis>) -> Option<Millis> {
-        let by_other = |known: &Vec<(LeaseId, Millis)>| {
-            let place = known.binary_search_by_key(&id, |(id, _)| *id).ok()?;
-            Some(known[place].1)
+    /// or `None` if too few voters know the lease. Every majority includes a voter that was
+    /// notified of the last renewal, so none of these times is too early.
+    pub(super) fn until(&self, id: LeaseId, local: Option<Millis>) -> Option<Millis> {
+        let lookup = |report: &Vec<(LeaseId, Millis)>| {
+            let index = report.binary_search_by_key(&id, |(id, _)| *id).ok()?;
+            Some(report[index].1)
         };
-        let mut known: Vec<Millis> = self.others.iter().filter_map(by_other).chain(own).collect();
-        known.sort_unstable();
-        known.get(self.majority.checked_sub(1)?).copied()
+
+        let mut deadlines: Vec<Millis> = self.others.iter().filter_map(lookup).chain(local).collect();
+        deadlines.sort_unstable();
+        deadlines.get(self.majority.checked_sub(1)?).copied()
     }
 }

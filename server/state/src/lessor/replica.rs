@@ -1,10 +1,10 @@
 //! This member's records of until when each lease may last, by its own clock. A new leader collects
 //! them from a majority.
 //!
-//! A majority is told of every renewal before it is confirmed. Each of them then has a time that is
-//! no earlier than what the client relies on, and keeps it until something later is known: a
-//! checkpoint, which excludes an unrecorded renewal, or the leader's own times. One member's
-//! records prove nothing, because the leader may have told others.
+//! A majority is notified of every renewal before it is confirmed. Each of them then has a time
+//! that is no earlier than what the client relies on, and keeps it until something later is known:
+//! a checkpoint, which excludes an unrecorded renewal, or the leader's own times. One member's
+//! records prove nothing, because the leader may have notified others.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ struct ReplicaRecord {
     ttl_s: i64,
     /// Index of the entry that last set the lease's time.
     epoch: u64,
-    /// Latest end of the lease, unless other members were told of a later renewal.
+    /// Latest end of the lease, unless other members were notified of a later renewal.
     until: Millis,
 }
 
@@ -36,18 +36,21 @@ impl LeaseReplica {
     /// Discards all records, which are lost or outdated. Any lease may have been renewed a moment
     /// ago.
     pub fn restored<'a>(&mut self, now: Millis, leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>) {
-        let known = |(id, lease): (LeaseId, &Lease)| {
-            let until = now.plus(to_ms(lease.remembered_s()));
-            (id, ReplicaRecord { ttl_s: lease.ttl_s, epoch: lease.epoch, until })
+        let to_record = |(id, lease): (LeaseId, &Lease)| {
+            let deadline = now.plus(to_ms(lease.remembered_s()));
+            (id, ReplicaRecord { ttl_s: lease.ttl_s, epoch: lease.epoch, until: deadline })
         };
-        self.leases = leases.into_iter().map(known).collect();
+
+        self.leases = leases.into_iter().map(to_record).collect();
         self.reset();
     }
 
-    /// Discards the records after a change of voters, as too few of the new ones may have been told
-    /// of earlier renewals.
+    /// Discards the records after a change of voters, as too few of the new ones may have been
+    /// notified of earlier renewals.
     pub fn voters_changed(&mut self, now: Millis) {
-        self.leases.values_mut().for_each(|known| known.until = now.plus(to_ms(known.ttl_s)));
+        for record in self.leases.values_mut() {
+            record.until = now.plus(to_ms(record.ttl_s));
+        }
         self.reset();
     }
 
@@ -66,15 +69,16 @@ impl LeaseReplica {
     /// Records a checkpoint. One with the full TTL precedes a renewal and cancels an earlier
     /// checkpoint.
     pub fn checkpoint(&mut self, id: LeaseId, remaining_s: i64, epoch: u64, now: Millis) {
-        let Some(known) = self.leases.get_mut(&id) else { return };
-        known.epoch = epoch;
-        let until = now.plus(to_ms(remaining_s));
-        known.until = if remaining_s < known.ttl_s { known.until.min(until) } else { known.until.max(until) };
+        let Some(record) = self.leases.get_mut(&id) else { return };
+        record.epoch = epoch;
+        let deadline = now.plus(to_ms(remaining_s));
+        record.until =
+            if remaining_s < record.ttl_s { record.until.min(deadline) } else { record.until.max(deadline) };
     }
 
     pub fn renewal_announced(&mut self, id: LeaseId, now: Millis) {
-        if let Some(known) = self.leases.get_mut(&id) {
-            known.until = known.until.max(now.plus(to_ms(known.ttl_s)));
+        if let Some(record) = self.leases.get_mut(&id) {
+            record.until = record.until.max(now.plus(to_ms(record.ttl_s)));
         }
     }
 
@@ -84,31 +88,32 @@ impl LeaseReplica {
         &mut self,
         resets: u64,
         applied: u64,
-        lesson: &[MaxRemaining],
-        last: bool,
+        times: &[MaxRemaining],
+        is_last: bool,
         now: Millis,
     ) {
         if resets != self.standing.resets {
             return;
         }
-        for MaxRemaining { id, left_ms } in lesson {
-            if let Some(known) = self.leases.get_mut(id).filter(|known| known.epoch <= applied) {
-                known.until = known.until.min(now.plus(*left_ms));
+
+        for MaxRemaining { id, left_ms } in times {
+            if let Some(record) = self.leases.get_mut(id).filter(|record| record.epoch <= applied) {
+                record.until = record.until.min(now.plus(*left_ms));
             }
         }
-        self.standing.complete |= last;
+        self.standing.complete |= is_last;
     }
 
     pub fn until(&self, id: LeaseId) -> Option<Millis> {
-        self.leases.get(&id).map(|known| known.until)
+        self.leases.get(&id).map(|record| record.until)
     }
 
-    /// Returns up to `most` records after `after`, ordered by lease id.
-    pub fn report(&self, after: Option<LeaseId>, most: usize, now: Millis) -> Vec<MaxRemaining> {
-        let lasting = |(id, known): (&LeaseId, &ReplicaRecord)| MaxRemaining {
+    /// Returns up to `limit` records after `after`, ordered by lease id.
+    pub fn report(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Vec<MaxRemaining> {
+        let max_remaining = |(id, record): (&LeaseId, &ReplicaRecord)| MaxRemaining {
             id: *id,
-            left_ms: known.until.since(now),
+            left_ms: record.until.since(now),
         };
-        super::leases_after(&self.leases, after).take(most).map(lasting).collect()
+        super::leases_after(&self.leases, after).take(limit).map(max_remaining).collect()
     }
 }

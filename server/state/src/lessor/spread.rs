@@ -7,16 +7,17 @@ use crate::change::LeaseId;
 /// Extends deadlines so that no second has more than the allowed number: each lease ends at least a
 /// second after the one `rate` places before it. The i-th lease is extended by at most i / rate
 /// seconds, so a rate of n / spread_max keeps every lease within the bound.
-pub(super) fn spread(leases: &mut [(LeaseId, Countdown)], pace: &Pace) {
-    let spread_s_max = (pace.spread_ms_max / 1_000).max(1) as usize;
-    let rate = (pace.expiries_per_second as usize).max(leases.len().div_ceil(spread_s_max)).max(1);
+pub(super) fn spread(leases: &mut [(LeaseId, Countdown)], limits: &Pace) {
+    let spread_s_max = (limits.spread_ms_max / 1_000).max(1) as usize;
+    let rate = (limits.expiries_per_second as usize).max(leases.len().div_ceil(spread_s_max)).max(1);
     if leases.len() <= rate {
         return;
     }
+
     leases.sort_unstable_by_key(|(id, lease)| (lease.deadline, *id));
-    for late in rate..leases.len() {
-        let earliest: Millis = leases[late - rate].1.deadline.plus(1_000);
-        let lease = &mut leases[late].1;
+    for index in rate..leases.len() {
+        let earliest: Millis = leases[index - rate].1.deadline.plus(1_000);
+        let lease = &mut leases[index].1;
         lease.deadline = lease.deadline.max(earliest);
     }
 }

@@ -51,8 +51,9 @@ impl Memory {
     pub fn load(&self, record_bytes_max: usize) -> Result<Machine, Fatal> {
         let Applied { revision, compacted, .. } = self.note();
         let mut load = Load::new(record_bytes_max, Revision(revision), Revision(compacted));
-        for (place, record) in &self.records {
-            load.record(*place, record.clone())?;
+
+        for (record_id, record) in &self.records {
+            load.record(*record_id, record.clone())?;
         }
         for (key, value) in &self.meta {
             load.meta(key, value)?;
@@ -60,20 +61,20 @@ impl Memory {
         Ok(load.finish())
     }
 
-    /// Returns all records in the order of their places.
+    /// Returns all records in the order of their ids.
     pub fn records(&self) -> impl Iterator<Item = (Place, &Bytes)> {
-        self.records.iter().map(|(place, record)| (*place, record))
+        self.records.iter().map(|(record_id, record)| (*record_id, record))
     }
 
     fn note(&self) -> Applied {
-        self.meta.get(stored::APPLIED).map_or_else(Applied::default, |note| {
-            Applied::decode(note.clone()).expect("only set_applied writes here")
+        self.meta.get(stored::APPLIED).map_or_else(Applied::default, |bytes| {
+            Applied::decode(bytes.clone()).expect("set_applied encoded this record")
         })
     }
 }
 
 impl Records for Memory {
-    fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
-        Ok(self.records.get(&place).cloned())
+    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+        Ok(self.records.get(&record_id).cloned())
     }
 }

@@ -20,7 +20,7 @@ use crate::watchers::{Delivery, HistoryRequest, Limits, Pull, StreamId, WatchId,
 #[derive(Debug)]
 pub struct Streams {
     watchers: Watchers,
-    /// Answers to requests, sent before anything that is pulled later.
+    /// Responses to requests, sent before anything that is pulled later.
     answers: BTreeMap<StreamId, Vec<WatchResponse>>,
 }
 
@@ -66,7 +66,7 @@ impl Streams {
     /// Handles a client's request.
     pub fn take(&mut self, id: StreamId, request: &WatchRequest) {
         let current = self.watchers.current();
-        let answer = match &request.request_union {
+        let reply = match &request.request_union {
             None => None,
             Some(RequestUnion::CreateRequest(create)) => {
                 Some(match self.watchers.create(id, &WatchSpec::from(create)) {
@@ -83,15 +83,16 @@ impl Streams {
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let watch_id = WatchId(cancel.watch_id);
-                let known = self.watchers.cancel(id, watch_id);
-                known.then(|| WatchResponse { canceled: true, ..response(watch_id, current) })
+                let existed = self.watchers.cancel(id, watch_id);
+                existed.then(|| WatchResponse { canceled: true, ..response(watch_id, current) })
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.watchers.progress_request(id);
                 None
             }
         };
-        self.answers.entry(id).or_default().extend(answer);
+
+        self.answers.entry(id).or_default().extend(reply);
     }
 
     /// Triggers the regular progress reports.
@@ -103,21 +104,21 @@ impl Streams {
 
     /// Returns all responses that are due on this stream.
     pub fn pull(&mut self, id: StreamId, machine: &Machine, memory: &Memory) -> Vec<WatchResponse> {
-        let mut said = self.answers.get_mut(&id).map(std::mem::take).unwrap_or_default();
+        let mut responses = self.answers.get_mut(&id).map(std::mem::take).unwrap_or_default();
         loop {
             match self.watchers.pull(id) {
-                Pull::Events(delivery) => said.push(events(&delivery, machine, memory)),
-                Pull::Canceled { watch_id, compact_revision } => said.push(WatchResponse {
+                Pull::Events(delivery) => responses.push(events(&delivery, machine, memory)),
+                Pull::Canceled { watch_id, compact_revision } => responses.push(WatchResponse {
                     canceled: true,
                     compact_revision: compact_revision.0,
                     ..response(watch_id, Revision(0))
                 }),
                 Pull::Progress { watch_id, header_revision } => {
-                    said.push(response(watch_id, header_revision));
+                    responses.push(response(watch_id, header_revision));
                 }
                 Pull::NeedHistory(request) => self.read_history(&request, machine, memory),
                 Pull::Again => {}
-                Pull::Idle => return said,
+                Pull::Idle => return responses,
             }
         }
     }
@@ -126,12 +127,13 @@ impl Streams {
         let mut changes: Vec<Arc<Change>> = Vec::new();
         let records: Vec<(Place, &bytes::Bytes)> = memory
             .records()
-            .filter(|(place, _)| (request.from..=request.upto).contains(&place.revision()))
+            .filter(|(record_id, _)| (request.from..=request.upto).contains(&record_id.revision()))
             .collect();
+
         for revision in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
             let events: Vec<Event> = revision
                 .iter()
-                .map(|(place, record)| past_event(*place, record, machine))
+                .map(|(record_id, record)| past_event(*record_id, record, machine))
                 .filter(|event| request.interval.contains(&event.key))
                 .collect();
             if !events.is_empty() {
@@ -139,15 +141,16 @@ impl Streams {
                 changes.push(Arc::new(Change { revision, events: events.into_boxed_slice() }));
             }
         }
+
         self.watchers.history(request, request.upto, &changes);
     }
 }
 
-fn past_event(place: Place, record: &bytes::Bytes, machine: &Machine) -> Event {
+fn past_event(record_id: Place, record: &bytes::Bytes, machine: &Machine) -> Event {
     let kv = decode(record);
-    let begins = !place.tombstone && kv.version == 1;
-    let previous = machine.previous(&kv.key, place.main, begins);
-    Event { place, key: (&kv.key[..]).into(), record: record.clone(), previous }
+    let creates = !record_id.tombstone && kv.version == 1;
+    let previous = machine.previous(&kv.key, record_id.main, creates);
+    Event { place: record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }
 }
 
 fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchResponse {
@@ -156,6 +159,7 @@ fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchRespo
         kv: Some(event.key_value()),
         prev_kv: if delivery.prev_kv { previous(event, machine, memory) } else { None },
     };
+
     WatchResponse {
         fragment: delivery.fragment,
         events: delivery.events().map(event).collect(),
@@ -168,10 +172,11 @@ fn previous(event: &Event, machine: &Machine, memory: &Memory) -> Option<KeyValu
     if event.place.revision() <= machine.compacted() {
         return None;
     }
+
     let record = match &event.previous {
         Previous::Nothing => None,
         Previous::Record(record) => Some(record.clone()),
-        Previous::At(place) => memory.record(*place).expect("memory does not fail"),
+        Previous::At(record_id) => memory.record(*record_id).expect("in-memory reads cannot fail"),
     };
     record.map(|record| decode(&record))
 }

@@ -96,8 +96,8 @@ impl fmt::Display for CreateError {
             }
             CreateError::EmptyRange => f.write_str("mvcc: watcher range is empty"),
             CreateError::DuplicateId => f.write_str("mvcc: duplicate watch ID provided on the WatchStream"),
-            CreateError::TooMany { most } => {
-                write!(f, "this member already serves {most} watchers: watch through another member")
+            CreateError::TooMany { most: limit } => {
+                write!(f, "this member has reached its limit of {limit} watchers; use another member")
             }
             CreateError::Denied(refusal) => f.write_str(refusal.text()),
         }
@@ -110,9 +110,10 @@ impl Watchers {
     /// Creates a watcher on an open stream. Pull the stream afterwards, because the request may
     /// start in the past.
     pub fn create(&mut self, id: StreamId, spec: &WatchSpec) -> Result<Created, CreateError> {
-        let most = self.limits.watchers;
+        let limit = self.limits.watchers;
         let used = self.watchers.len();
         let stream = self.stream(id).expect("the caller opened this stream and has not closed it");
+
         if spec.start.0 < 0 {
             return Err(CreateError::NegativeStart);
         }
@@ -124,23 +125,25 @@ impl Watchers {
         {
             return Err(CreateError::DuplicateId);
         }
-        if used >= most {
-            return Err(CreateError::TooMany { most });
+        if used >= limit {
+            return Err(CreateError::TooMany { most: limit });
         }
+
         let watch_id = match spec.watch_id {
             WatchId(0) => stream.choose_id(),
-            wanted => wanted,
+            requested => requested,
         };
 
         let slot = self.insert(id, watch_id, spec);
-        let watcher = self.watchers.get_mut(slot).expect("it was just made");
-        let stream = self.streams.get_mut(id.slot).expect("it was just seen");
+        let watcher = self.watchers.get_mut(slot).expect("the watcher was just inserted");
+        let stream = self.streams.get_mut(id.slot).expect("the stream is open");
         stream.watchers.insert(watch_id, slot);
         stream.latest_start = stream.latest_start.max(spec.start);
         self.slots = self.slots.max(slot + 1);
         if watcher.state != State::Synced {
             stream.queue(slot, watcher);
         }
+
         Ok(Created { watch_id, revision: self.current })
     }
 
@@ -151,27 +154,28 @@ impl Watchers {
             start if start < self.compacted => State::Overtaken,
             _ => State::Behind,
         };
-        let operations = WatcherOptions {
+        let options = WatcherOptions {
             kinds: Kinds { puts: !spec.no_put, deletes: !spec.no_delete },
             prev_kv: spec.prev_kv,
             fragment: spec.fragment,
             progress_notify: spec.progress_notify,
         };
+
         let index = &mut self.index;
         let current = self.current;
         self.watchers.insert_with(|slot| {
-            let (group, seat) = index.add(&spec.interval, slot);
+            let (group, group_index) = index.add(&spec.interval, slot);
             Watcher {
                 stream: id.slot,
                 id: watch_id,
                 group,
-                seat,
+                seat: group_index,
                 start: spec.start,
                 cursor: if spec.start == Revision(0) { current.next() } else { spec.start },
                 pending: VecDeque::new(),
                 state,
                 asked: 0,
-                operations,
+                operations: options,
                 queued: false,
                 quiet: true,
                 progress_due: false,

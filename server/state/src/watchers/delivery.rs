@@ -36,13 +36,13 @@ impl Delivery {
 
     /// Removes the first `count` events and returns them. They are a fragment if any remain.
     pub fn take_front(&mut self, mut count: usize) -> Delivery {
-        let mut whole = 0;
-        while let Some(piece) = self.pieces.get(whole).filter(|piece| piece.count() <= count) {
+        let mut whole_pieces = 0;
+        while let Some(piece) = self.pieces.get(whole_pieces).filter(|piece| piece.count() <= count) {
             count -= piece.count();
-            whole += 1;
+            whole_pieces += 1;
         }
 
-        let mut pieces: Vec<Piece> = self.pieces.drain(..whole).collect();
+        let mut pieces: Vec<Piece> = self.pieces.drain(..whole_pieces).collect();
         pieces.extend(self.pieces.first_mut().filter(|_| count > 0).map(|piece| piece.take_front(count)));
         Delivery { pieces, fragment: self.fragment || !self.pieces.is_empty(), ..*self }
     }
@@ -111,14 +111,15 @@ impl Piece {
 /// Returns the encoded size of an event: its record, the replaced value if requested, and overhead.
 /// If the replaced value is not in memory, it is assumed to be as large as the new one.
 fn wire_size(event: &Event, prev_kv: bool) -> usize {
-    const NAMES: usize = 24;
+    const OVERHEAD: usize = 24;
+
     let record = if event.place.tombstone { event.key.len() } else { event.record.len() };
     let previous = match &event.previous {
         Previous::Record(previous) => previous.len(),
         Previous::At(_) => event.record.len(),
         Previous::Nothing => 0,
     };
-    NAMES + record + if prev_kv { previous } else { 0 }
+    OVERHEAD + record + if prev_kv { previous } else { 0 }
 }
 
 /// Revisions to send in one response.

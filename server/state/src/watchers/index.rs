@@ -21,7 +21,7 @@ pub(super) struct Kinds {
 
 impl Kinds {
     pub fn of(event: &Event) -> Kinds {
-        Kinds { puts: !event.place.tombstone, deletes: event.place.tombstone }
+        Kinds { puts: !event.position.tombstone, deletes: event.position.tombstone }
     }
 
     pub fn any_of(self, other: Kinds) -> bool {
@@ -51,31 +51,34 @@ struct Members {
 }
 
 impl Index {
-    /// Adds a watcher. Returns its group and its place in it.
+    /// Adds a watcher. Returns its group and its position in it.
     pub fn add(&mut self, interval: &Interval, watcher: u32) -> (Group, u32) {
         let group = match self.find(interval) {
             Some(group) => group,
             None => self.found(interval),
         };
-        let members = self.groups.get_mut(group.0).expect("a found group is there");
+
+        let members = self.groups.get_mut(group.0).expect("the group was just found or created");
         members.watchers.push(watcher);
-        let seat = u32::try_from(members.watchers.len() - 1).expect("watchers are numbered by 32 bits");
-        (group, seat)
+        let group_index =
+            u32::try_from(members.watchers.len() - 1).expect("there are fewer than 2^32 watchers");
+        (group, group_index)
     }
 
-    /// Removes the watcher at `seat`. If another watcher takes that place, it is returned.
-    pub fn remove(&mut self, group: Group, seat: u32) -> Option<u32> {
-        let members = self.groups.get_mut(group.0).expect("a watcher's group is there");
-        members.watchers.swap_remove(seat as usize);
+    /// Removes the watcher at `group_index`. If another watcher takes that position, it is
+    /// returned.
+    pub fn remove(&mut self, group: Group, group_index: u32) -> Option<u32> {
+        let members = self.groups.get_mut(group.0).expect("a watcher's group exists");
+        members.watchers.swap_remove(group_index as usize);
         if members.watchers.is_empty() {
             self.dissolve(group);
             return None;
         }
-        members.watchers.get(seat as usize).copied()
+        members.watchers.get(group_index as usize).copied()
     }
 
     pub fn interval(&self, group: Group) -> &Interval {
-        &self.groups.get(group.0).expect("a watcher's group is there").interval
+        &self.groups.get(group.0).expect("a watcher's group exists").interval
     }
 
     /// Returns the watchers that a change matches, and adds the work of finding and marking them to
@@ -91,23 +94,23 @@ impl Index {
         self.concerned.clear();
         for event in &change.events {
             let key: &[u8] = &event.key;
-            let mut touched = Touched {
+            let mut collector = Touched {
                 groups: &mut self.groups,
                 concerned: &mut self.concerned,
                 revision: change.revision,
                 kinds: Kinds::of(event),
             };
             if let Some(group) = self.keys.get(key) {
-                touched.add(*group);
+                collector.add(*group);
             }
             for length in self.prefix_lengths.range(..=key.len()).map(|(length, _)| *length) {
                 if let Some(group) = self.prefixes.get(&key[..length]) {
-                    touched.add(*group);
+                    collector.add(*group);
                 }
             }
             for (interval, group) in &self.others {
                 if interval.contains(key) {
-                    touched.add(*group);
+                    collector.add(*group);
                 }
             }
         }
@@ -130,6 +133,7 @@ impl Index {
     fn found(&mut self, interval: &Interval) -> Group {
         let members = Members { interval: interval.clone(), watchers: Vec::new(), seen: (Revision(0), 0) };
         let group = Group(self.groups.insert_with(|_| members));
+
         match shape(interval) {
             Shape::Key(key) => {
                 self.keys.insert(key.into(), group);
@@ -146,16 +150,17 @@ impl Index {
     }
 
     fn dissolve(&mut self, group: Group) {
-        let members = self.groups.remove(group.0).expect("a watcher's group is there");
+        let members = self.groups.remove(group.0).expect("a watcher's group exists");
         match shape(&members.interval) {
             Shape::Key(key) => {
                 self.keys.remove(key);
             }
             Shape::Prefix(prefix) => {
                 self.prefixes.remove(prefix);
-                let of_length = self.prefix_lengths.get_mut(&prefix.len()).expect("counted when found");
-                *of_length -= 1;
-                if *of_length == 0 {
+                let count =
+                    self.prefix_lengths.get_mut(&prefix.len()).expect("every prefix length is counted");
+                *count -= 1;
+                if *count == 0 {
                     self.prefix_lengths.remove(&prefix.len());
                 }
             }
@@ -176,7 +181,7 @@ impl Matches<'_> {
     /// Returns each matching watcher once, with the kinds of the events in its interval.
     pub fn watchers(&self) -> impl Iterator<Item = (u32, Kinds)> {
         self.list.iter().flat_map(|(group, kinds)| {
-            let members = self.groups.get(group.0).expect("a concerned group is there");
+            let members = self.groups.get(group.0).expect("a matched group exists");
             members.watchers.iter().map(|watcher| (*watcher, *kinds))
         })
     }

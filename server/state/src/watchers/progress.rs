@@ -12,7 +12,7 @@ use crate::revision::Revision;
 impl Watchers {
     /// Handles a client's request for progress. Returns true if it will be answered once earlier
     /// events have been pulled. As in etcd, there is no answer if a watcher of the stream is behind
-    /// or starts in the future, or if there are no watchers; the client asks again. Watchers ended
+    /// or starts in the future, or if there are no watchers; the client retries. Watchers ended
     /// by a compaction do not count.
     pub fn progress_request(&mut self, id: StreamId) -> bool {
         let current = self.current;
@@ -21,7 +21,7 @@ impl Watchers {
             return false;
         };
         let live = |slot: &u32| self.watchers.get(*slot).filter(|watcher| watcher.state != State::Ended);
-        let all = || stream.watchers.values().filter_map(live);
+        let live_watchers = || stream.watchers.values().filter_map(live);
 
         // Idle watchers need no visit: one that is behind has a turn or reads history.
         let mut queued = stream.turns.iter().filter_map(|turn| match turn {
@@ -30,20 +30,20 @@ impl Watchers {
         });
         if stream.reading > 0
             || queued.any(|watcher| !watcher.is_synced(ring_first))
-            || stream.latest_start > current && all().any(|watcher| watcher.start > current)
+            || stream.latest_start > current && live_watchers().any(|watcher| watcher.start > current)
         {
             return false;
         }
 
-        let any = all().next().is_some();
-        if any {
+        let has_watchers = live_watchers().next().is_some();
+        if has_watchers {
             if stream.progress_owed == 0 {
                 stream.turns.push_back(Turn::Progress);
             }
             stream.progress_owed = stream.progress_owed.saturating_add(1);
             stream.progress_from = current;
         }
-        any
+        has_watchers
     }
 
     /// Marks the watchers that asked for regular progress and received nothing since the last tick.
@@ -54,16 +54,17 @@ impl Watchers {
         let Some(stream) = self.streams.get_mut(id.slot).filter(|stream| stream.id == id) else {
             return false;
         };
+
         let slots: Vec<u32> = stream.watchers.values().copied().collect();
-        let mut any = false;
+        let mut any_due = false;
         for slot in slots {
-            let watcher = self.watchers.get_mut(slot).expect("a stream names only its live watchers");
+            let watcher = self.watchers.get_mut(slot).expect("a stream's watcher exists");
             if watcher.tick(ring_first, current) {
                 stream.queue(slot, watcher);
-                any = true;
+                any_due = true;
             }
         }
-        any
+        any_due
     }
 
     /// Does the same for the watchers in some [`Watchers::slots`]. Returns the streams to wake.
@@ -95,18 +96,21 @@ impl Watchers {
     /// another turn.
     pub(super) fn progress_turn(&mut self, id: StreamId) -> Option<Pull> {
         let ring_first = self.ring.first();
-        let stream = self.streams.get_mut(id.slot).expect("it has its turn");
+        let stream = self.streams.get_mut(id.slot).expect("the stream is open");
+
+        // Find the revision up to which every watcher has sent its events.
         let mut upto = if stream.reading == 0 { self.marked } else { Revision(0) };
         for turn in &stream.turns {
             let Turn::Watcher(slot) = turn else { continue };
-            let watcher = self.watchers.get(*slot).expect("only live watchers stand in line");
-            let told = match watcher.pending.front() {
+            let watcher = self.watchers.get(*slot).expect("a queued watcher exists");
+            let sent_upto = match watcher.pending.front() {
                 _ if !watcher.is_synced(ring_first) => Revision(0),
                 Some(front) => Revision(front.0 - 1),
                 None => self.marked,
             };
-            upto = upto.min(told);
+            upto = upto.min(sent_upto);
         }
+
         if upto >= stream.progress_from {
             stream.progress_owed -= 1;
             if stream.progress_owed > 0 {
@@ -114,14 +118,18 @@ impl Watchers {
             }
             return Some(Pull::Progress { watch_id: WatchId::ALL, header_revision: upto });
         }
+
         stream.turns.push_back(Turn::Progress);
         if stream.progress_from > self.marked {
             self.awaiting_backlog.insert((stream.progress_from, id));
         }
+
+        if stream.turns.len() > 1 {
+            return None;
+        }
+
         // No other turn is queued, so it waits for the backlog or for watchers that read history.
-        (stream.turns.len() == 1).then(|| {
-            stream.awake = false;
-            Pull::Idle
-        })
+        stream.awake = false;
+        Some(Pull::Idle)
     }
 }

@@ -20,7 +20,7 @@ impl Watchers {
 
     /// Accepts the next change in constant time. Call [`Watchers::advance`] to process it.
     pub fn enqueue(&mut self, change: Arc<Change>) {
-        assert_eq!(change.revision, self.current.next(), "changes come in order, none left out");
+        assert_eq!(change.revision, self.current.next(), "changes must have consecutive revisions");
         self.current = change.revision;
         self.queued.push_back(IndexedChange::begin(change));
     }
@@ -54,10 +54,10 @@ impl Watchers {
             return cost;
         }
 
-        let indexed = self.queued.pop_front().expect("it was just seen");
+        let indexed = self.queued.pop_front().expect("there is a backlog");
         if let Some(matches) = self.index.matches(&indexed.change, self.limits.looks, &mut cost) {
             for (slot, kinds) in matches.watchers() {
-                let watcher = self.watchers.get_mut(slot).expect("the index names only live watchers");
+                let watcher = self.watchers.get_mut(slot).expect("an indexed watcher exists");
                 if watcher.operations.kinds.any_of(kinds)
                     && watcher.note(indexed.change.revision, self.limits.pending)
                 {

@@ -43,7 +43,7 @@ pub struct HistoryRequest {
     pub interval: Interval,
     pub from: Revision,
     pub upto: Revision,
-    /// Distinguishes requests: when the answer arrives, a watcher with the same id may need
+    /// Distinguishes requests: when the result arrives, a watcher with the same id may need
     /// something else.
     number: u64,
 }
@@ -53,32 +53,34 @@ impl Watchers {
     /// after being woken and after each call for the stream (create, cancel, history, progress),
     /// then wait to be woken.
     pub fn pull(&mut self, id: StreamId) -> Pull {
-        let mut looks = self.limits.looks;
+        let mut budget = self.limits.looks;
         let fragment_bytes = self.limits.fragment_bytes;
+
         loop {
             let Some(stream) = self.stream(id) else { return Pull::Idle };
             if let Some(delivery) = stream.next_response(fragment_bytes) {
                 return Pull::Events(delivery);
             }
-            let said = match stream.turns.pop_front() {
+
+            let item = match stream.turns.pop_front() {
                 None => {
                     stream.awake = false;
                     return Pull::Idle;
                 }
                 Some(Turn::Progress) => self.progress_turn(id),
-                Some(Turn::Watcher(slot)) => self.turn(slot, &mut looks),
+                Some(Turn::Watcher(slot)) => self.turn(slot, &mut budget),
             };
-            match said {
-                Some(said) => return said,
-                None if looks == 0 => return Pull::Again,
-                None => looks -= 1,
+            match item {
+                Some(item) => return item,
+                None if budget == 0 => return Pull::Again,
+                None => budget -= 1,
             }
         }
     }
 
     /// Passes in the requested history: every change in the interval from `from` to `upto`, in
     /// order. Other changes and events may be included. `upto` may be smaller than requested; read
-    /// about one batch at a time. An answer for a watcher that no longer waits is ignored.
+    /// about one batch at a time. A result for a watcher that no longer waits is ignored.
     pub fn history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[Arc<Change>]) {
         let changes: Vec<_> = changes.iter().cloned().map(IndexedChange::new).collect();
         self.indexed_history(request, upto, &changes);
@@ -87,57 +89,62 @@ impl Watchers {
     /// Does the same as [`Watchers::history`], in a time that does not grow with a change's size.
     pub fn indexed_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[IndexedChange]) {
         let Some(slot) = self.take_reader(request) else { return };
-        let watcher = self.watchers.get_mut(slot).expect("it was just found");
+        let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
         watcher.cursor = watcher.cursor.max(upto.next());
-        let asked = request.from..=upto;
+
+        let requested = request.from..=upto;
         let mut batches = vec![Batch::new(&self.limits)];
-        for change in changes.iter().filter(|indexed| asked.contains(&indexed.change.revision)) {
+        for change in changes.iter().filter(|indexed| requested.contains(&indexed.change.revision)) {
             if batches.last().is_none_or(Batch::is_full) {
                 batches.push(Batch::new(&self.limits));
             }
-            let batch = batches.last_mut().expect("one was pushed");
+            let batch = batches.last_mut().expect("there is at least one batch");
             batch.look(change, &request.interval, watcher);
         }
+
         for batch in batches {
             self.put_out(slot, self.ring.last(), batch.pieces);
         }
     }
 
-    /// Reports that the requested history was compacted at `compacted`. This says nothing about other
-    /// intervals, because the server's own keys are compacted separately.
+    /// Reports that the requested history was compacted at `compacted`. This says nothing about
+    /// other intervals, because the server's own keys are compacted separately.
     pub fn history_compacted(&mut self, request: &HistoryRequest, compacted: Revision) {
         let Some(slot) = self.take_reader(request) else { return };
-        let watcher = self.watchers.get_mut(slot).expect("it was just found");
+        let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
         watcher.state = State::Overtaken;
         watcher.cursor = compacted;
     }
 
-    /// Returns the watcher that waits for this answer, if it still does. It is behind again and
+    /// Returns the watcher that waits for this result, if it still does. It is behind again and
     /// gets a turn.
     fn take_reader(&mut self, request: &HistoryRequest) -> Option<u32> {
-        let stream = self.streams.get_mut(request.stream.slot).filter(|it| it.id == request.stream)?;
+        let stream =
+            self.streams.get_mut(request.stream.slot).filter(|stream| stream.id == request.stream)?;
         let slot = *stream.watchers.get(&request.watch_id)?;
-        let watcher = self.watchers.get_mut(slot).expect("a stream names only its live watchers");
+        let watcher = self.watchers.get_mut(slot).expect("a stream's watcher exists");
         if watcher.state != State::Reading || watcher.asked != request.number {
             return None;
         }
+
         watcher.state = State::Behind;
         stream.reading -= 1;
         stream.queue(slot, watcher);
         Some(slot)
     }
 
-    fn turn(&mut self, slot: u32, looks: &mut usize) -> Option<Pull> {
+    fn turn(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let ring_first = self.ring.first();
-        let watcher = self.watchers.get_mut(slot).expect("only live watchers stand in line");
+        let watcher = self.watchers.get_mut(slot).expect("a queued watcher exists");
         watcher.queued = false;
         if !watcher.is_synced(ring_first) {
             watcher.fall_behind(ring_first);
         }
+
         match watcher.state {
             State::Synced => self.next_pending(slot),
             State::Behind if watcher.cursor < ring_first => Some(self.ask_history(slot)),
-            State::Behind => self.scan_ring(slot, looks),
+            State::Behind => self.scan_ring(slot, budget),
             State::Overtaken => Some(self.end(slot)),
             State::Reading | State::Ended => None,
         }
@@ -145,55 +152,62 @@ impl Watchers {
 
     /// Returns the next pending revision of a synced watcher, with its own number in the header.
     fn next_pending(&mut self, slot: u32) -> Option<Pull> {
-        let watcher = self.watchers.get_mut(slot).expect("it has its turn");
+        let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let Some(revision) = watcher.take_pending() else {
             let header_revision = self.marked.max(Revision(watcher.cursor.0 - 1));
             return std::mem::take(&mut watcher.progress_due)
                 .then_some(Pull::Progress { watch_id: watcher.id, header_revision });
         };
+
         let change = self.ring.get(revision).expect("the front of a synced watcher is in the ring");
         let piece = Piece::pick(change, self.index.interval(watcher.group), watcher);
         if !watcher.pending.is_empty() {
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             stream.queue(slot, watcher);
         }
+
         self.send(slot, revision, piece.into_iter().collect())
     }
 
     /// Scans the ring for a watcher that is behind. The response contains several revisions and has
     /// the newest number in its header.
-    fn scan_ring(&mut self, slot: u32, looks: &mut usize) -> Option<Pull> {
-        let watcher = self.watchers.get_mut(slot).expect("it has its turn");
+    fn scan_ring(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
+        let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let interval = self.index.interval(watcher.group);
+
         let mut batch = Batch::new(&self.limits);
         while let Some(change) = self.ring.get(watcher.cursor) {
             batch.look(change, interval, watcher);
             watcher.cursor = watcher.cursor.next();
-            *looks = looks.saturating_sub(change.runs());
+            *budget = budget.saturating_sub(change.runs());
             // Checked after the first change, so that every turn makes progress.
-            if batch.is_full() || *looks == 0 {
+            if batch.is_full() || *budget == 0 {
                 break;
             }
         }
+
         if watcher.cursor > self.ring.last() {
             watcher.state = State::Synced;
         } else {
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             stream.queue(slot, watcher);
         }
+
         self.send(slot, self.ring.last(), batch.pieces)
     }
 
     fn ask_history(&mut self, slot: u32) -> Pull {
-        let watcher = self.watchers.get_mut(slot).expect("it has its turn");
+        let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if watcher.cursor < self.compacted {
             return self.end(slot);
         }
+
         self.asked += 1;
         watcher.asked = self.asked;
         watcher.state = State::Reading;
         let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
         stream.reading += 1;
+
         Pull::NeedHistory(HistoryRequest {
             stream: stream.id,
             watch_id: watcher.id,
@@ -205,13 +219,14 @@ impl Watchers {
     }
 
     fn end(&mut self, slot: u32) -> Pull {
-        let watcher = self.watchers.get_mut(slot).expect("it has its turn");
+        let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         watcher.state = State::Ended;
+
         let compact_revision = self.compacted.max(watcher.cursor);
         let watch_id = watcher.id;
         let group = watcher.group;
-        let seat = watcher.seat;
-        self.leave_index(group, seat);
+        let group_index = watcher.seat;
+        self.leave_index(group, group_index);
         Pull::Canceled { watch_id, compact_revision }
     }
 
@@ -222,7 +237,7 @@ impl Watchers {
     }
 
     fn put_out(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
-        let watcher = self.watchers.get_mut(slot).expect("it has its turn");
+        let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if !pieces.is_empty() {
             watcher.quiet = false;
             watcher.progress_due = false;

@@ -37,9 +37,10 @@ impl Ring {
     pub fn push(&mut self, change: IndexedChange) {
         self.bytes += change.bytes;
         self.changes.push_back(change);
+
         while self.changes.len() > 1 && (self.changes.len() > self.changes_max || self.bytes > self.bytes_max)
         {
-            let oldest = self.changes.pop_front().expect("there are at least two");
+            let oldest = self.changes.pop_front().expect("the ring has at least two changes");
             self.bytes -= oldest.bytes;
             self.first = self.first.next();
         }
@@ -63,32 +64,41 @@ mod tests {
     use crate::change::{Change, Event, Previous};
 
     fn change(revision: i64, bytes: usize) -> IndexedChange {
-        let place = crate::Place::first_of(Revision(revision));
+        let record_id = crate::Place::first_of(Revision(revision));
         let record = Bytes::from(vec![0; bytes]);
-        let event = Event { place, key: Arc::from(&b"k"[..]), record, previous: Previous::Nothing };
+        let event =
+            Event { place: record_id, key: Arc::from(&b"k"[..]), record, previous: Previous::Nothing };
         IndexedChange::new(Arc::new(Change { revision: Revision(revision), events: Box::new([event]) }))
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many() {
+    fn ring_evicts_oldest_beyond_count_limit() {
         let mut ring = Ring::new(Revision(5), 3, usize::MAX);
         assert_eq!((ring.first(), ring.get(Revision(5))), (Revision(5), None));
-        (5..10).for_each(|revision| ring.push(change(revision, 1)));
+
+        for revision in 5..10 {
+            ring.push(change(revision, 1));
+        }
         assert_eq!(ring.first(), Revision(7));
         let held = |revision| ring.get(Revision(revision)).map(|held| held.change.revision.0);
         assert_eq!([6, 7, 8, 9, 10].map(held), [None, Some(7), Some(8), Some(9), None]);
     }
 
     #[test]
-    fn the_oldest_go_when_they_weigh_too_much_but_the_newest_stays() {
+    fn ring_evicts_beyond_byte_limit_but_keeps_newest() {
         let mut ring = Ring::new(Revision(5), 100, 1_000);
-        (5..8).for_each(|revision| ring.push(change(revision, 100)));
+        for revision in 5..8 {
+            ring.push(change(revision, 100));
+        }
         assert_eq!(ring.first(), Revision(5));
+
         ring.push(change(8, 5_000));
         assert_eq!(ring.first(), Revision(8));
+
         ring.push(change(9, 10));
         assert_eq!(ring.first(), Revision(9));
+
         ring.push(change(10, 10));
-        assert_eq!(ring.first(), Revision(9), "the bytes of what went are free again");
+        assert_eq!(ring.first(), Revision(9), "evicted changes no longer count");
     }
 }

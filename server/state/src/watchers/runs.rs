@@ -40,11 +40,11 @@ impl IndexedChange {
         let events = &self.change.events;
         let count = events_max.min(events.len() - self.indexed);
 
-        for (at, event) in (self.indexed..).zip(&events[self.indexed..][..count]) {
-            if let Some(before) = events[..at].last()
-                && (before.key > event.key || before.place.tombstone != event.place.tombstone)
+        for (position, event) in (self.indexed..).zip(&events[self.indexed..][..count]) {
+            if let Some(previous) = events[..position].last()
+                && (previous.key > event.key || previous.place.tombstone != event.place.tombstone)
             {
-                self.starts.push(at);
+                self.starts.push(position);
             }
 
             self.bytes += size_of_val(event) + event.key.len() + event.record.len();

@@ -30,7 +30,7 @@ pub(super) struct Watcher {
     pub stream: u32,
     pub id: WatchId,
     pub group: Group,
-    /// Place in its group's list.
+    /// Position in its group's list.
     pub seat: u32,
     /// Requested start revision; 0: from the creation on.
     pub start: Revision,
@@ -64,6 +64,7 @@ impl Watcher {
         if !self.expects(revision) {
             return false;
         }
+
         if self.pending.len() >= pending_max {
             self.fall_behind(revision);
         } else {
@@ -72,10 +73,10 @@ impl Watcher {
         true
     }
 
-    /// Discards the pending revisions; the watcher will scan from `untold`, the first one not sent.
-    pub fn fall_behind(&mut self, untold: Revision) {
+    /// Discards the pending revisions; the watcher will scan from `unsent`, the first one not sent.
+    pub fn fall_behind(&mut self, unsent: Revision) {
         if self.state == State::Synced {
-            self.cursor = self.cursor.max(self.pending.front().copied().unwrap_or(untold));
+            self.cursor = self.cursor.max(self.pending.front().copied().unwrap_or(unsent));
             self.pending = VecDeque::new();
             self.state = State::Behind;
         }
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hundred_thousand_idle_watchers_fit() {
+    fn watcher_fits_in_96_bytes() {
         assert!(size_of::<Option<Watcher>>() <= 96, "{}", size_of::<Option<Watcher>>());
     }
 }
