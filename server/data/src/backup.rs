@@ -16,9 +16,9 @@ use crate::checksum::{Checksum, Internal, Selection};
 pub enum Error {
     #[error(transparent)]
     Read(#[from] ReadError),
-    #[error("it cannot be understood: {0}; read it with the version that wrote it")]
+    #[error("unsupported content: {0}; use the version that wrote the backup")]
     Unknown(String),
-    #[error("it is not the file that was looked at before; let nobody write to it meanwhile")]
+    #[error("the file changed while it was being read; stop writing to it and retry")]
     Changed,
 }
 
@@ -41,39 +41,43 @@ impl VerifiedBackup {
     pub fn of(input: impl Read) -> Result<VerifiedBackup, Error> {
         let mut reader = Reader::open(input)?;
         let outcome = rebuild(&mut reader);
+
         // An entry that does not decode may be damaged. Only the end of the file shows that, and it
         // is the more useful error.
         for item in reader.by_ref() {
             item?;
         }
+
         let (head, machine) = outcome?;
-        let whole = reader.summary().cloned().expect("a reader without error ends whole");
-        Ok(VerifiedBackup { head, whole, machine })
+        let summary = reader.summary().cloned().expect("a reader that ended without an error has a summary");
+        Ok(VerifiedBackup { head, whole: summary, machine })
     }
 
     /// Reads the backup again and returns the hash that `etcdctl endpoint hashkv` prints for the
     /// same history.
     pub fn hash(&self, input: impl Read) -> Result<u32, Error> {
-        let mut sum = Checksum::begin();
+        let mut checksum = Checksum::begin();
         let selection = Selection {
             floor: self.machine.compacted(),
             upto: self.machine.revision(),
             internal: Internal::newest(&self.machine),
         };
-        let mut again = self.again(input)?;
-        for item in again.by_ref() {
-            if let Item::Record(place, bytes) = item?
-                && selection.counts(&self.machine, place, &bytes)?
+
+        let mut reader = self.again(input)?;
+        for item in reader.by_ref() {
+            if let Item::Record(record_id, bytes) = item?
+                && selection.counts(&self.machine, record_id, &bytes)?
             {
-                sum.add(place, changed_by::without_user(&bytes));
+                checksum.add(record_id, changed_by::without_user(&bytes));
             }
         }
-        self.same(&again)?;
-        Ok(sum.value())
+
+        self.same(&reader)?;
+        Ok(checksum.value())
     }
 
-    /// Starts to read the same file again. At the end, [`VerifiedBackup::same`] checks that it has not
-    /// changed.
+    /// Starts to read the same file again. At the end, [`VerifiedBackup::same`] checks that it has
+    /// not changed.
     pub fn again<R: Read>(&self, input: R) -> Result<Reader<R>, Error> {
         Ok(Reader::open(input)?)
     }
@@ -88,13 +92,14 @@ impl VerifiedBackup {
 
 fn rebuild(reader: &mut Reader<impl Read>) -> Result<(BackupHead, Machine), Error> {
     let head = head(reader.head())?;
-    let floor = head.applied.clone().unwrap_or_default();
-    let mut load = Load::new(0, Revision(floor.revision), Revision(floor.compacted));
+    let applied = head.applied.clone().unwrap_or_default();
+    let mut load = Load::new(0, Revision(applied.revision), Revision(applied.compacted));
+
     for item in reader {
         match item? {
             // Copied, because a single key in the index would otherwise keep its whole frame in
             // memory.
-            Item::Record(place, bytes) => load.record(place, Bytes::copy_from_slice(&bytes))?,
+            Item::Record(record_id, bytes) => load.record(record_id, Bytes::copy_from_slice(&bytes))?,
             Item::Meta(key, value) => load.meta(&key, &value)?,
         }
     }
@@ -104,5 +109,5 @@ fn rebuild(reader: &mut Reader<impl Read>) -> Result<(BackupHead, Machine), Erro
 /// Decodes a backup's head. The head is empty if nothing was ever written to the store.
 pub fn head(bytes: &Bytes) -> Result<BackupHead, Error> {
     BackupHead::decode(bytes.clone())
-        .map_err(|error| Error::Unknown(format!("its head does not decode: {error}")))
+        .map_err(|error| Error::Unknown(format!("cannot decode the header: {error}")))
 }

@@ -57,11 +57,12 @@ impl Bootstrap {
         let Some(listed) = members.get(name) else {
             let names = members.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
             return Err(format!(
-                "couldn't find local name {name:?} in the initial cluster configuration, which names {names}; \
-                 let --name and --initial-cluster agree"
+                "couldn't find local name {name:?} in the initial cluster configuration, which lists {names}; \
+                 make --name match an entry of --initial-cluster"
             ));
         };
         check_same_addresses(name, listed, peer_urls)?;
+
         Ok(Bootstrap { name: name.to_owned(), token: token.to_owned(), members })
     }
 
@@ -80,9 +81,10 @@ impl Bootstrap {
     /// Returns this member's identity as one of the cluster's first members.
     pub fn founder(&self) -> Identity {
         let ids = self.member_ids();
-        let texts = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
+        let to_strings = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
         let first_members =
-            self.members.iter().map(|(name, urls)| (ids[name.as_str()].0, texts(urls))).collect();
+            self.members.iter().map(|(name, urls)| (ids[name.as_str()].0, to_strings(urls))).collect();
+
         Identity {
             cluster: self.cluster_id(),
             member: *ids.get(self.name.as_str()).expect("`members` includes this member"),
@@ -94,19 +96,23 @@ impl Bootstrap {
 }
 
 fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let wrong = |why: String| format!("error setting up initial cluster from {text:?}: {why}");
+    let invalid = |reason: String| format!("error setting up initial cluster from {text:?}: {reason}");
+
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let named = |name: &str| !name.trim().is_empty() || names == Names::Known;
-        let pair = entry.split_once('=').filter(|(name, _)| named(name));
+        let is_valid_name = |name: &str| !name.trim().is_empty() || names == Names::Known;
+        let pair = entry.split_once('=').filter(|(name, _)| is_valid_name(name));
         let (name, url) = pair.ok_or_else(|| {
-            wrong(format!("{entry:?} is not name=url; write --initial-cluster a=http://10.0.0.1:2380,b=..."))
+            invalid(format!(
+                "expected name=url, got {entry:?}; use --initial-cluster a=http://10.0.0.1:2380,b=..."
+            ))
         })?;
-        let urls = urls::peer_urls(url).map_err(wrong)?;
+        let urls = urls::peer_urls(url).map_err(invalid)?;
         members.entry(name.trim().to_owned()).or_default().extend(urls);
     }
+
     if members.is_empty() {
-        return Err(wrong("it names no member".to_owned()));
+        return Err(invalid("no members are listed".to_owned()));
     }
     for urls in members.values_mut() {
         urls.sort();
@@ -117,7 +123,9 @@ fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, Strin
 fn check_no_url_twice(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     match members.values().flatten().find(|url| !seen.insert(*url)) {
-        Some(url) => Err(format!("initial cluster has duplicate url {url}; each member needs its own")),
+        Some(url) => {
+            Err(format!("initial cluster has duplicate url {url}; each member needs a unique peer URL"))
+        }
         None => Ok(()),
     }
 }
@@ -125,17 +133,18 @@ fn check_no_url_twice(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String
 /// Requires that `--initial-cluster` and `--initial-advertise-peer-urls` have the same addresses
 /// for this member. Otherwise the other members would call it at a wrong address, or compute a
 /// different ID for it.
-fn check_same_addresses(name: &str, listed: &[Url], own: &[Url]) -> Result<(), String> {
-    let lacking = |from: &[Url], url: &&Url| !from.iter().any(|other| other.same_address(url));
-    let complain = |url: &Url, missing_from: &str, urls: &[Url]| {
+fn check_same_addresses(name: &str, listed: &[Url], advertised: &[Url]) -> Result<(), String> {
+    let is_missing = |from: &[Url], url: &&Url| !from.iter().any(|other| other.same_address(url));
+    let mismatch = |url: &Url, missing_from: &str, urls: &[Url]| {
         let urls = urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
-        Err(format!("{name}={url} is missing from {missing_from}={urls}; let the two agree"))
+        Err(format!("{name}={url} is missing from {missing_from}={urls}; both flags must list the same URLs"))
     };
-    if let Some(url) = listed.iter().find(|url| lacking(own, url)) {
-        return complain(url, "--initial-advertise-peer-urls", own);
+
+    if let Some(url) = listed.iter().find(|url| is_missing(advertised, url)) {
+        return mismatch(url, "--initial-advertise-peer-urls", advertised);
     }
-    match own.iter().find(|url| lacking(listed, url)) {
-        Some(url) => complain(url, "--initial-cluster", listed),
+    match advertised.iter().find(|url| is_missing(listed, url)) {
+        Some(url) => mismatch(url, "--initial-cluster", listed),
         None => Ok(()),
     }
 }

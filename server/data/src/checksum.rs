@@ -18,12 +18,12 @@ impl Checksum {
         Checksum(crc32c::crc32c(b"key"))
     }
 
-    pub fn add(&mut self, place: Place, record: &[u8]) {
-        self.0 = crc32c::crc32c_append(self.0, &etcd_key(place));
+    pub fn add(&mut self, record_id: Place, record: &[u8]) {
+        self.0 = crc32c::crc32c_append(self.0, &etcd_key(record_id));
         self.0 = crc32c::crc32c_append(self.0, record);
     }
 
-    /// Adds something else than a record.
+    /// Adds data other than a record.
     pub fn add_bytes(&mut self, bytes: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, bytes);
     }
@@ -65,33 +65,35 @@ impl Internal {
 impl Selection {
     /// Returns whether a record is part of the checksum. The record must lie at or before `upto`,
     /// and `upto` must not lie below the machine's compaction floor.
-    pub fn counts(self, machine: &Machine, place: Place, record: &Bytes) -> Result<bool, Fatal> {
-        let above = place.revision() > self.floor;
-        if above && self.internal == Internal::History {
+    pub fn counts(self, machine: &Machine, record_id: Place, record: &Bytes) -> Result<bool, Fatal> {
+        let is_above_floor = record_id.revision() > self.floor;
+        if is_above_floor && self.internal == Internal::History {
             return Ok(true);
         }
+
         let kv = KeyValue::decode(record.clone())
-            .map_err(|error| Fatal(format!("the record at {place:?} does not decode: {error}")))?;
+            .map_err(|error| Fatal(format!("cannot decode the record {record_id:?}: {error}")))?;
         let internal = is_internal(&kv.key);
-        if above && !internal {
+        if is_above_floor && !internal {
             return Ok(true);
         }
         if internal && self.internal == Internal::Nothing {
             return Ok(false);
         }
+
         let value = machine.index().get(&kv.key).and_then(|history| history.at(self.upto));
-        Ok(value == Some(place))
+        Ok(value == Some(record_id))
     }
 }
 
-/// Encodes a record's place as etcd does: revision, underscore, sub-revision, and `t` for a
+/// Encodes a record's id as etcd does: revision, underscore, sub-revision, and `t` for a
 /// tombstone.
-fn etcd_key(place: Place) -> Vec<u8> {
+fn etcd_key(record_id: Place) -> Vec<u8> {
     let mut key = Vec::with_capacity(18);
-    key.extend_from_slice(&place.main.to_be_bytes());
+    key.extend_from_slice(&record_id.main.to_be_bytes());
     key.push(b'_');
-    key.extend_from_slice(&u64::from(place.sub).to_be_bytes());
-    if place.tombstone {
+    key.extend_from_slice(&u64::from(record_id.sub).to_be_bytes());
+    if record_id.tombstone {
         key.push(b't');
     }
     key

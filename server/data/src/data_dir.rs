@@ -91,14 +91,15 @@ impl StoppedMember {
     /// A member is running on it, or it is not a member's directory.
     pub fn hold(path: &Path) -> Result<StoppedMember, Error> {
         let Some(identity) = identity_at(path)? else { return Err(Error::NoMember(path.to_owned())) };
-        let failed = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
+        let io_error = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
+
         // A file opened for reading suffices for the lock, so data can also be saved from a disk
         // that is mounted read-only.
-        let lock = std::fs::File::open(path.join("LOCK")).map_err(failed("lock data directory"))?;
+        let lock = std::fs::File::open(path.join("LOCK")).map_err(io_error("lock data directory"))?;
         match lock.try_lock() {
             Ok(()) => Ok(StoppedMember { identity, _lock: lock }),
             Err(std::fs::TryLockError::WouldBlock) => Err(Error::InUse(path.to_owned())),
-            Err(std::fs::TryLockError::Error(source)) => Err(failed("lock data directory")(source)),
+            Err(std::fs::TryLockError::Error(source)) => Err(io_error("lock data directory")(source)),
         }
     }
 }
@@ -111,6 +112,7 @@ pub fn identity_at(path: &Path) -> Result<Option<Identity>, Error> {
     if path.join(UNFINISHED).exists() {
         return Err(Error::Unfinished(path.to_owned()));
     }
+
     match std::fs::read_to_string(path.join(IDENTITY)) {
         Ok(text) => Ok(Some(parse(&path.join(IDENTITY), &text)?)),
         Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -130,43 +132,45 @@ pub struct DataDir {
 pub enum Error {
     #[error("cannot {attempt} {}: {source}; check the path and its permissions", path.display())]
     Io { attempt: &'static str, path: PathBuf, source: io::Error },
-    #[error("data directory {} is in use by another process; stop that one first, or choose another --data-dir", .0.display())]
+    #[error("data directory {} is in use by another process; stop that process, or choose another --data-dir", .0.display())]
     InUse(PathBuf),
     #[error(
-        "data directory {} belongs to etcd; choose an empty --data-dir, Tenure does not read etcd's files",
+        "data directory {} belongs to etcd, whose files Tenure cannot read; choose an empty --data-dir",
         .0.display()
     )]
     Etcd(PathBuf),
-    #[error("data directory {} has format {found}, this program reads {FORMAT}; start the version that wrote it", path.display())]
+    #[error("data directory {} has format {found}, but this version supports format {FORMAT}; start the version that wrote it", path.display())]
     Format { path: PathBuf, found: String },
-    #[error("{} cannot be understood; restore it, or remove the member and add it anew with an empty --data-dir", .0.display())]
+    #[error("cannot parse {}; restore the file, or remove the member and add it again with an empty --data-dir", .0.display())]
     Damaged(PathBuf),
-    #[error("data directory {} holds a restore that did not end; remove what is in it and restore again", .0.display())]
+    #[error("data directory {} contains an unfinished restore; empty it and restore again", .0.display())]
     Unfinished(PathBuf),
-    #[error("{path} is not empty (it has {found}); a restore needs a directory of its own: choose another, or empty that one", path = path.display())]
+    #[error("{path} is not empty (it contains {found}); restore into an empty or new directory", path = path.display())]
     NotEmpty { path: PathBuf, found: String },
-    #[error("{} is no data directory of a member: it has no file IDENTITY; check the path", .0.display())]
+    #[error("{} is not a member's data directory: the file IDENTITY is missing; check the path", .0.display())]
     NoMember(PathBuf),
     #[error(
-        "data directory {} was founded with --initial-cluster-token {found:?}, not {asked:?}: another cluster's; \
-         choose another --data-dir, or give the token it was founded with",
+"data directory {} belongs to another cluster: it was created with --initial-cluster-token {found:?}, \
+         not {requested:?}; choose another --data-dir, or pass the original token",
         path.display()
     )]
-    AnotherCluster { path: PathBuf, found: String, asked: String },
+    AnotherCluster { path: PathBuf, found: String, requested: String },
 }
 
 impl DataDir {
     /// Creates the directory if necessary, locks it and reads its identity.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<DataDir, Error> {
-        let failed = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
+        let io_error = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
         if path.join("member").is_dir() {
             return Err(Error::Etcd(path.to_owned()));
         }
-        disk.create_dir(path).map_err(failed("create data directory"))?;
+
+        disk.create_dir(path).map_err(io_error("create data directory"))?;
         let lock = disk.lock(path).map_err(|source| match source.kind() {
             io::ErrorKind::ResourceBusy => Error::InUse(path.to_owned()),
-            _ => failed("lock data directory")(source),
+            _ => io_error("lock data directory")(source),
         })?;
+
         Ok(DataDir { path: path.to_owned(), identity: identity_at(path)?, _lock: lock })
     }
 
@@ -175,8 +179,11 @@ impl DataDir {
     pub fn for_restore(disk: &dyn Disk, path: &Path) -> Result<DataDir, Error> {
         must_be_empty(path)?;
         let data_dir = DataDir::open(disk, path)?;
+
         let marked = disk.create(&path.join(UNFINISHED)).and_then(|mark| mark.sync_data());
-        marked.and_then(|()| disk.sync_dir(path)).map_err(|source| data_dir.failed("mark", source))?;
+        marked
+            .and_then(|()| disk.sync_dir(path))
+            .map_err(|source| data_dir.failed("create the restore marker in", source))?;
         Ok(data_dir)
     }
 
@@ -185,7 +192,7 @@ impl DataDir {
         let unmarked = disk.remove(&self.path.join(UNFINISHED));
         unmarked
             .and_then(|()| disk.sync_dir(&self.path))
-            .map_err(|source| self.failed("take the mark of a restore from", source))
+            .map_err(|source| self.failed("remove the restore marker from", source))
     }
 
     /// Returns the stored identity. It takes precedence over the initial flags, which may be
@@ -194,8 +201,8 @@ impl DataDir {
         let Some(identity) = &self.identity else { return Ok(None) };
         if !identity.accepts(token) {
             let found = identity.token.clone();
-            let asked = token.to_owned();
-            return Err(Error::AnotherCluster { path: self.path.clone(), found, asked });
+            let requested = token.to_owned();
+            return Err(Error::AnotherCluster { path: self.path.clone(), found, requested });
         }
         Ok(Some(identity.clone()))
     }
@@ -242,11 +249,12 @@ impl DataDir {
 
 /// Replaces a file in `dir` durably and atomically.
 pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    let file = disk.create(&new)?;
+    let temporary = dir.join(format!("{name}.new"));
+    let file = disk.create(&temporary)?;
     file.write_all_at(text.as_bytes(), 0)?;
     file.sync_data()?;
-    disk.rename(&new, &dir.join(name))?;
+
+    disk.rename(&temporary, &dir.join(name))?;
     disk.sync_dir(dir)
 }
 
@@ -256,6 +264,7 @@ fn text(identity: &Identity) -> String {
         Origin::Founded => "founded",
         Origin::Joined => "joined",
     };
+
     let mut text =
         format!("tenure {FORMAT}\ncluster {cluster}\nmember {member}\ntoken {token}\norigin {origin}\n");
     for (id, peer_urls) in first_members {
@@ -272,15 +281,16 @@ const NO_DATA: [&str; 4] = ["lost+found", ".snapshot", ".snapshots", "LOCK"];
 /// Refuses a directory for a restore if it contains data. A directory that does not exist counts as
 /// empty, and so does the root of a new volume.
 pub fn must_be_empty(path: &Path) -> Result<(), Error> {
-    let failed = |source| Error::Io { attempt: "look into", path: path.to_owned(), source };
+    let io_error = |source| Error::Io { attempt: "list", path: path.to_owned(), source };
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
         Err(source) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(source) => return Err(failed(source)),
+        Err(source) => return Err(io_error(source)),
     };
+
     for entry in entries {
-        let name = entry.map_err(failed)?.file_name();
-        if !NO_DATA.iter().any(|known| name == *known) {
+        let name = entry.map_err(io_error)?.file_name();
+        if !NO_DATA.iter().any(|ignored| name == *ignored) {
             return Err(Error::NotEmpty {
                 path: path.to_owned(),
                 found: name.to_string_lossy().escape_debug().to_string(),
@@ -297,10 +307,12 @@ fn parse(path: &Path, text: &str) -> Result<Identity, Error> {
         let (found, value) = lines.next()?.split_once(' ')?;
         (found == name).then(|| value.to_owned())
     };
+
     let format = field("tenure").ok_or_else(damaged)?;
     if format != FORMAT.to_string() {
         return Err(Error::Format { path: path.to_owned(), found: format });
     }
+
     let mut id =
         |name: &str| field(name).and_then(|hex| u64::from_str_radix(&hex, 16).ok()).ok_or_else(damaged);
     let cluster = ClusterId(id("cluster")?);
@@ -312,6 +324,7 @@ fn parse(path: &Path, text: &str) -> Result<Identity, Error> {
         _ => return Err(damaged()),
     };
     let first_members = lines.map(first_member).collect::<Option<_>>().ok_or_else(damaged)?;
+
     Ok(Identity { cluster, member, token, origin, first_members })
 }
 
@@ -341,41 +354,46 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_read_back_as_it_was_written() {
+    fn identity_survives_reopening() {
         for origin in [Origin::Founded, Origin::Joined] {
-            let home = tempfile::tempdir().unwrap();
-            let path = home.path().join("data");
+            let temp_dir = tempfile::tempdir().unwrap();
+            let path = temp_dir.path().join("data");
             let dir = DataDir::open(&Files, &path).unwrap();
             assert_eq!(dir.identity("etcd-cluster").unwrap(), None);
+
             dir.claim(&Files, &identity(origin)).unwrap();
             drop(dir);
-            let again = DataDir::open(&Files, &path).unwrap();
-            assert_eq!(again.identity("etcd-cluster").unwrap(), Some(identity(origin)));
-            assert!(matches!(again.identity("another"), Err(Error::AnotherCluster { .. })));
+
+            let reopened = DataDir::open(&Files, &path).unwrap();
+            assert_eq!(reopened.identity("etcd-cluster").unwrap(), Some(identity(origin)));
+            assert!(matches!(reopened.identity("another"), Err(Error::AnotherCluster { .. })));
         }
     }
 
     #[test]
-    fn the_root_of_a_new_volume_is_empty() {
+    fn root_of_new_volume_counts_as_empty() {
         let volume = tempfile::tempdir().unwrap();
         std::fs::create_dir(volume.path().join("lost+found")).unwrap();
         std::fs::write(volume.path().join("LOCK"), "").unwrap();
         must_be_empty(volume.path()).unwrap();
         must_be_empty(&volume.path().join("missing")).unwrap();
+
         std::fs::write(volume.path().join("precious"), "").unwrap();
-        let refused = must_be_empty(volume.path()).unwrap_err().to_string();
-        assert!(refused.contains("it has precious"), "{refused}");
+        let error = must_be_empty(volume.path()).unwrap_err().to_string();
+        assert!(error.contains("it contains precious"), "{error}");
     }
 
     #[test]
-    fn a_stopped_member_is_held_and_left_as_it_is() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("data");
+    fn stopped_member_is_locked_and_unchanged() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("data");
         assert!(matches!(StoppedMember::hold(&path), Err(Error::NoMember(_))));
         assert!(!path.exists());
+
         let running = DataDir::open(&Files, &path).unwrap();
         running.claim(&Files, &identity(Origin::Joined)).unwrap();
         assert!(matches!(StoppedMember::hold(&path), Err(Error::InUse(_))));
+
         drop(running);
         let stopped = StoppedMember::hold(&path).unwrap();
         assert_eq!(stopped.identity, identity(Origin::Joined));
@@ -383,14 +401,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_identity_is_not_guessed_at() {
-        let whole = text(&identity(Origin::Joined));
+    fn malformed_identity_is_rejected() {
+        let valid = text(&identity(Origin::Joined));
         let path = Path::new("IDENTITY");
-        assert!(parse(path, &whole).is_ok());
-        for (cut, _) in whole.char_indices().filter(|(at, _)| *at < whole.find("with").unwrap()) {
-            assert!(parse(path, &whole[..cut]).is_err(), "{:?}", &whole[..cut]);
+        assert!(parse(path, &valid).is_ok());
+
+        for (length, _) in valid.char_indices().filter(|(offset, _)| *offset < valid.find("with").unwrap()) {
+            assert!(parse(path, &valid[..length]).is_err(), "{:?}", &valid[..length]);
         }
-        assert!(parse(path, &whole.replace("joined", "guessed")).is_err());
-        assert!(parse(path, &(whole + "something else\n")).is_err());
+        assert!(parse(path, &valid.replace("joined", "guessed")).is_err());
+        assert!(parse(path, &(valid + "something else\n")).is_err());
     }
 }

@@ -30,11 +30,14 @@ impl Payload {
         if Proposal::is_command(&bytes) {
             return Ok(Payload::Command(Proposal(bytes)));
         }
+
         let payload = LogPayload::decode(bytes).map_err(|error| unreadable(id, &error.to_string()))?;
         match payload.kind {
             Some(log_payload::Kind::Blank(_)) => Ok(Payload::Blank),
             Some(log_payload::Kind::Membership(membership)) => Ok(Payload::Membership(membership)),
-            Some(log_payload::Kind::Command(_)) | None => Err(unreadable(id, "it says nothing")),
+            Some(log_payload::Kind::Command(_)) | None => {
+                Err(unreadable(id, "its payload is empty or unknown"))
+            }
         }
     }
 
@@ -48,9 +51,9 @@ impl Payload {
     }
 }
 
-fn unreadable(id: LogId, why: &str) -> io::Error {
+fn unreadable(id: LogId, reason: &str) -> io::Error {
     let text = format!(
-        "log entry {} (term {}) cannot be read: {why}; written by a newer version?",
+        "cannot decode log entry {} (term {}): {reason}; a newer version may have written it",
         id.index, id.term
     );
     io::Error::new(io::ErrorKind::InvalidData, text)
@@ -88,7 +91,7 @@ impl ProposalTrailer {
     /// Returns the trailer at the end of an encoded proposal.
     pub fn of(proposal: &[u8]) -> Option<ProposalTrailer> {
         let fields: &[u8; ProposalTrailer::BYTES] = proposal.last_chunk()?;
-        let number = |at: usize| fields[at..at + 8].try_into().map(u64::from_le_bytes).ok();
+        let number = |offset: usize| fields[offset..offset + 8].try_into().map(u64::from_le_bytes).ok();
         let tagged = [fields[0], fields[9]] == ID_TAGS[2..];
         tagged.then_some(ProposalTrailer { member: number(1)?, number: number(10)? })
     }
@@ -103,11 +106,12 @@ impl Proposal {
         Proposal(Proposal::encode(command, 0).into())
     }
 
-    /// Encodes a proposal without a trailer. The vector has capacity for `room` more bytes.
-    pub fn encode(command: Command, room: usize) -> Vec<u8> {
+    /// Encodes a proposal without a trailer. The vector has capacity for `extra_capacity` more
+    /// bytes.
+    pub fn encode(command: Command, extra_capacity: usize) -> Vec<u8> {
         let payload = LogPayload { kind: Some(log_payload::Kind::Command(command)), ..LogPayload::default() };
-        let mut bytes = Vec::with_capacity(payload.encoded_len() + room);
-        payload.encode(&mut bytes).expect("a vector has room for any message");
+        let mut bytes = Vec::with_capacity(payload.encoded_len() + extra_capacity);
+        payload.encode(&mut bytes).expect("encoding into a Vec cannot fail");
         bytes
     }
 
@@ -124,7 +128,7 @@ impl Proposal {
     pub fn command(&self, index: u64) -> io::Result<(Command, Option<ProposalId>)> {
         self.decoded().ok_or_else(|| {
             let text = format!(
-                "log entry {index} holds a command that this version does not know; upgrade this member"
+                "log entry {index} contains a command that this version does not know; upgrade this member"
             );
             io::Error::new(io::ErrorKind::InvalidData, text)
         })
@@ -139,6 +143,7 @@ impl Proposal {
             proposal_floor,
         } = LogPayload::decode(self.0.clone()).ok()?;
         let id = ProposalId { member, run: proposal_run, number, floor: proposal_floor };
+
         match kind? {
             log_payload::Kind::Command(command) if command.operation.is_some() => {
                 Some((command, (member != 0).then_some(id)))
@@ -169,40 +174,46 @@ mod tests {
 
     use super::*;
 
-    fn encoded(room: usize) -> Vec<u8> {
+    fn encoded(extra_capacity: usize) -> Vec<u8> {
         let put = PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() };
-        Proposal::encode(Command { operation: Some(Operation::Put(put)), ..Command::default() }, room)
+        Proposal::encode(
+            Command { operation: Some(Operation::Put(put)), ..Command::default() },
+            extra_capacity,
+        )
     }
 
     #[test]
-    fn an_id_is_read_with_its_command_and_its_trailer_without_it() {
+    fn proposal_id_and_trailer_round_trip() {
         let id = ProposalId { member: 0x0102_0304_0506_0708, run: 7, number: u64::MAX - 1, floor: 9 };
         let mut bytes = encoded(ProposalTrailer::ID_BYTES);
         let capacity = bytes.capacity();
+
         ProposalTrailer::put(id, &mut bytes);
-        assert_eq!((bytes.len(), bytes.capacity()), (capacity, capacity), "there was room for it");
+
+        assert_eq!((bytes.len(), bytes.capacity()), (capacity, capacity), "the id fits without reallocation");
         assert_eq!(
             ProposalTrailer::of(&bytes),
             Some(ProposalTrailer { member: id.member, number: id.number })
         );
         assert!(Proposal::is_command(&bytes));
-        let (command, by) = Proposal(bytes.into()).command(1).expect("it is a command");
+        let (command, decoded_id) = Proposal(bytes.into()).command(1).expect("it is a command");
         assert!(matches!(command.operation, Some(Operation::Put(put)) if put.value == "value"));
-        assert_eq!(by, Some(id));
+        assert_eq!(decoded_id, Some(id));
     }
 
     #[test]
-    fn an_id_without_a_run_is_as_earlier_versions_write_it() {
+    fn id_without_run_keeps_the_old_encoding() {
         let id = ProposalId { member: 3, run: 0, number: 4, floor: 0 };
         let mut bytes = encoded(0);
-        let command = bytes.len();
+        let command_len = bytes.len();
+
         ProposalTrailer::put(id, &mut bytes);
-        assert_eq!(bytes[command..], [0x21, 3, 0, 0, 0, 0, 0, 0, 0, 0x29, 4, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[command_len..], [0x21, 3, 0, 0, 0, 0, 0, 0, 0, 0x29, 4, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Proposal(bytes.into()).command(1).expect("it is a command").1, Some(id));
     }
 
     #[test]
-    fn a_command_without_a_trailer_has_none() {
+    fn command_without_id_has_no_trailer() {
         let bytes = encoded(0);
         assert_eq!(ProposalTrailer::of(&bytes), None);
         assert_eq!(Proposal(bytes.into()).command(1).expect("it is a command").1, None);

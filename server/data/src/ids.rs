@@ -38,6 +38,7 @@ impl ClusterId {
     pub fn of(members: &[MemberId]) -> ClusterId {
         let mut sorted = members.to_vec();
         sorted.sort_unstable();
+
         let mut hash = Sha1::new();
         for member in sorted {
             hash.update(member.0.to_be_bytes());
@@ -55,6 +56,7 @@ impl fmt::Display for ClusterId {
 fn hash_of_urls<U: AsRef<str>>(peer_urls: &[U], suffix: &str) -> u64 {
     let mut sorted: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
     sorted.sort_unstable();
+
     let mut hash = Sha1::new();
     for url in sorted {
         hash.update(url.as_bytes());
@@ -74,7 +76,7 @@ mod tests {
 
     /// Values read from a running etcd 3.5.1.
     #[test]
-    fn bootstrap_ids_are_those_of_etcd() {
+    fn bootstrap_ids_match_etcd() {
         let cases: [(&[&str], &str, u64, u64); 3] = [
             (&["http://localhost:2380"], "etcd-cluster", 0x8e9e05c52164694d, 0xcdf818194e3a8c32),
             (&["http://127.0.0.1:32380"], "etcd-cluster", 443629905751424238, 13455796455940752355),
@@ -85,6 +87,7 @@ mod tests {
                 0x8fd478c43bed87f4,
             ),
         ];
+
         for (urls, token, member, cluster) in cases {
             let id = MemberId::at_bootstrap(urls, token);
             assert_eq!(
@@ -97,13 +100,13 @@ mod tests {
 
     /// The response of etcd 3.5.1 to `member add` in that second.
     #[test]
-    fn added_members_ids_are_those_of_etcd() {
+    fn added_member_id_matches_etcd() {
         let id = MemberId::at_addition(&["http://127.0.0.1:32381", "http://127.0.0.1:32371"], 1795249514);
         assert_eq!(id.to_string(), "a7b2c057bbb970d0");
     }
 
     #[test]
-    fn order_does_not_name_a_cluster() {
+    fn cluster_id_ignores_member_order() {
         let a = MemberId(1);
         let b = MemberId(u64::MAX);
         assert_eq!(ClusterId::of(&[a, b]), ClusterId::of(&[b, a]));

@@ -38,7 +38,7 @@ pub fn parse(text: &str) -> Option<Table> {
 
 /// Reads the table in a data directory. It is empty if there is no file, or only one from an
 /// attempt to start under another identity.
-pub fn load(disk: &dyn Disk, dir: &Path, cluster: ClusterId, own: MemberId) -> io::Result<Table> {
+pub fn load(disk: &dyn Disk, dir: &Path, cluster: ClusterId, member_id: MemberId) -> io::Result<Table> {
     let file = match disk.open(&dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Table::new()),
         file => file?,
@@ -49,13 +49,19 @@ pub fn load(disk: &dyn Disk, dir: &Path, cluster: ClusterId, own: MemberId) -> i
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
     let text = String::from_utf8_lossy(&bytes);
     let (owner, table) = text.trim_end().split_once('\n').ok_or_else(damaged)?;
-    if owner != format!("cluster {cluster} member {own}") {
+    if owner != format!("cluster {cluster} member {member_id}") {
         return Ok(Table::new());
     }
     parse(table).ok_or_else(damaged)
 }
 
 /// Replaces the stored table durably and atomically.
-pub fn save(disk: &dyn Disk, dir: &Path, cluster: ClusterId, own: MemberId, table: &Table) -> io::Result<()> {
-    replace_file(disk, dir, FILE, &format!("cluster {cluster} member {own}\n{}\n", format(table)))
+pub fn save(
+    disk: &dyn Disk,
+    dir: &Path,
+    cluster: ClusterId,
+    member_id: MemberId,
+    table: &Table,
+) -> io::Result<()> {
+    replace_file(disk, dir, FILE, &format!("cluster {cluster} member {member_id}\n{}\n", format(table)))
 }

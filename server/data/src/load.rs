@@ -13,7 +13,7 @@ const PROGRESS_RECORDS: u64 = 1_000_000;
 pub fn applied(store: &Store) -> Result<Applied, Fatal> {
     let applied = store.applied().map(Applied::decode).transpose();
     let applied =
-        applied.map_err(|error| Fatal(format!("the store's applied index does not decode: {error}")))?;
+        applied.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
     Ok(applied.unwrap_or_default())
 }
 
@@ -22,21 +22,25 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
     if store.applied().is_none() {
         return Ok(Machine::new(record_bytes_max));
     }
-    let floor = applied(store)?;
-    let mut load = Load::new(record_bytes_max, Revision(floor.revision), Revision(floor.compacted));
+
+    let last_applied = applied(store)?;
+    let mut load =
+        Load::new(record_bytes_max, Revision(last_applied.revision), Revision(last_applied.compacted));
     let snapshot = store.snapshot()?;
+
     for (record, count) in snapshot.records_ahead()?.zip(1_u64..) {
-        let (place, bytes) = record?;
-        if place.revision() > Revision(floor.revision) {
+        let (record_id, bytes) = record?;
+        if record_id.revision() > Revision(last_applied.revision) {
             // Earlier versions could write a table ahead of `applied` just before a power failure.
             // The log contains these records too.
             break;
         }
-        load.record(place, bytes)?;
+        load.record(record_id, bytes)?;
         if count.is_multiple_of(PROGRESS_RECORDS) {
             tracing::info!(records = count, "still loading the store");
         }
     }
+
     for pair in snapshot.meta() {
         let (key, value) = pair?;
         load.meta(&key, &value)?;
@@ -48,19 +52,21 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
 /// log that ends before the applied index, means that files are missing.
 pub fn check_agreement(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     let Applied { position, installed, .. } = applied(store)?;
-    if let Some(at) = position.as_ref().filter(|_| installed) {
-        drop_contradicted(wal, LogId { term: at.term, node: at.node, index: at.index });
+    if let Some(snapshot) = position.as_ref().filter(|_| installed) {
+        drop_contradicted(wal, LogId { term: snapshot.term, node: snapshot.node, index: snapshot.index });
     }
+
     let applied = position.map_or(0, |position| position.index);
     let state = wal.state();
     let first = state.last_purged.map_or(0, |id| id.index);
     let last = state.last.map_or(0, |id| id.index);
+
     // Installing the leader's snapshot replaces the state first and the log in a second step, so
     // after a crash the log may still end earlier.
     if last < applied && !installed {
         return Err(Fatal(format!(
-            "the Raft log ends at index {last}, but the state was applied up to {applied}: log files are missing; was \
-             another --wal-dir given before? else restore a backup"
+            "the Raft log ends at index {last}, but the state was applied up to {applied}: log files are missing; \
+             check whether --wal-dir has changed, or restore a backup"
         )));
     }
     if applied < first {
@@ -80,7 +86,7 @@ fn drop_contradicted(wal: &Wal, installed: LogId) {
     if installed.index > 0 && wal.id(installed.index).is_some_and(|id| id != installed) {
         tracing::warn!(
             after = installed.index - 1,
-            "cut off the end of the log: the snapshot installed before the last stop replaces it"
+            "truncated the log: its end conflicts with the snapshot installed before the last stop"
         );
         wal.truncate_after(Some(installed.index - 1));
     }

@@ -80,25 +80,25 @@ pub enum Error {
     #[error("could not write the log in {}: {source}; check the disk and its free space", dir.display())]
     Vote { dir: PathBuf, source: std::io::Error },
     #[error(
-        "the restored cluster would have the id {0} of the one that the backup is from, and their members could not be told apart; \
-         give a new --initial-cluster-token"
+        "the restored cluster would have the same id {0} as the cluster that the backup is from; \
+         use a new --initial-cluster-token"
     )]
     SameCluster(ClusterId),
     #[error(
-        "--bump-revision={bump} leads from revision {revision} beyond the last one there is; choose a smaller one"
+        "--bump-revision={bump} added to revision {revision} exceeds the maximum revision; choose a smaller value"
     )]
     TooFar { bump: i64, revision: i64 },
 }
 
-/// Restores a backup from `input`, after `survey` has read the same one. Nothing is changed until
+/// Restores a backup from `input`, after `verified` has read the same one. Nothing is changed until
 /// the plan has been checked. After a failure the directory stays marked as unfinished, and no
 /// member can start on it.
-pub fn restore(plan: &Plan, survey: &VerifiedBackup, input: impl Read) -> Result<Restored, Error> {
+pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Result<Restored, Error> {
     let identity = plan.bootstrap.founder();
-    if identity.cluster.0 == survey.head.cluster {
+    if identity.cluster.0 == verified.head.cluster {
         return Err(Error::SameCluster(identity.cluster));
     }
-    let applied = beginning(plan, survey, &identity)?;
+    let applied = beginning(plan, verified, &identity)?;
     if let Some(wal_dir) = &plan.wal_dir {
         data_dir::must_be_empty(wal_dir)?;
     }
@@ -106,10 +106,13 @@ pub fn restore(plan: &Plan, survey: &VerifiedBackup, input: impl Read) -> Result
     let disk = Arc::new(Files);
     let data_dir = DataDir::for_restore(&*disk, &plan.data_dir)?;
     let store = Store::open(&data_dir.state_dir(), StoreOptions::default())?;
-    fill(store.begin_install()?, survey, input, &applied)?;
+    fill(store.begin_install()?, verified, input, &applied)?;
     drop(store);
+
     let log_dir = plan.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
     begin_log(disk.clone(), &log_dir)?;
+
+    // The directory becomes usable only now that store and log are complete.
     data_dir.claim(&*disk, &identity)?;
     data_dir.set(&*disk, Marker::Restored, plan.bump.is_none())?;
     data_dir.restored(&*disk)?;
@@ -118,12 +121,13 @@ pub fn restore(plan: &Plan, survey: &VerifiedBackup, input: impl Read) -> Result
 
 /// Returns the state's position and membership at the start of the new cluster. It is the same for
 /// all members.
-fn beginning(plan: &Plan, survey: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
-    let old = survey.machine.revision().0;
-    let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(survey.machine.revision()));
+fn beginning(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
+    let old = verified.machine.revision().0;
+    let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(verified.machine.revision()));
     let revision = old.checked_add(bump).filter(|revision| bump == 0 || *revision < raise::REQUESTED_MAX.0);
     let revision = revision.ok_or(Error::TooFar { bump, revision: old })?;
-    let compacted = if plan.mark_compacted { revision } else { survey.machine.compacted().0 };
+    let compacted = if plan.mark_compacted { revision } else { verified.machine.compacted().0 };
+
     let position = LogPosition { term: BEGINNING.term, node: BEGINNING.node, index: BEGINNING.index };
     let members = &identity.first_members;
     let voters = VoterSet { ids: members.keys().copied().collect() };
@@ -133,6 +137,7 @@ fn beginning(plan: &Plan, survey: &VerifiedBackup, identity: &Identity) -> Resul
         voter_wanted: true,
     };
     let nodes = members.iter().map(node).collect();
+
     Ok(Applied {
         position: Some(position),
         membership_position: Some(position),
@@ -147,15 +152,15 @@ fn beginning(plan: &Plan, survey: &VerifiedBackup, identity: &Identity) -> Resul
 /// current and former members, and its alarms.
 fn fill(
     mut installer: Installer,
-    survey: &VerifiedBackup,
+    verified: &VerifiedBackup,
     input: impl Read,
     applied: &Applied,
 ) -> Result<(), Error> {
     let mut state: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(members).collect();
-    let mut reader = survey.again(input)?;
+    let mut reader = verified.again(input)?;
     for item in reader.by_ref() {
         match item.map_err(backup::Error::from)? {
-            Item::Record(place, bytes) => installer.record(place, bytes)?,
+            Item::Record(record_id, bytes) => installer.record(record_id, bytes)?,
             Item::Meta(key, value) => {
                 if let Some(value) = carried_over(&key, value)? {
                     state.insert(key, value);
@@ -163,7 +168,8 @@ fn fill(
             }
         }
     }
-    survey.same(&reader)?;
+    verified.same(&reader)?;
+
     for (key, value) in state {
         installer.meta(key, value)?;
     }
@@ -189,7 +195,7 @@ fn carried_over(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error
         stored::RESTORE_COMPLETED => Ok(None),
         [stored::LEASE, ..] => {
             let lease = StoredLease::decode(value).map_err(|error| {
-                backup::Error::Unknown(format!("the lease at {key:?} does not decode: {error}"))
+                backup::Error::Unknown(format!("cannot decode the lease at {key:?}: {error}"))
             })?;
             let lease = StoredLease { epoch: BEGINNING.index, remaining_ttl: 0, ..lease };
             Ok(Some(lease.encode_to_vec().into()))
@@ -205,11 +211,13 @@ fn begin_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
     let options = WalOptions { workers: Workers::Caller, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(disk, dir, options)?;
     wal.purge(BEGINNING);
-    let (tell, told) = std::sync::mpsc::sync_channel(1);
+
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     let vote = Vote { term: BEGINNING.term, node: BEGINNING.node, committed: false };
-    wal.save_vote(vote, move |outcome| drop(tell.send(outcome)));
-    let saved = told.recv().unwrap_or_else(|_| Err(std::io::Error::other("the log was closed meanwhile")));
+    wal.save_vote(vote, move |outcome| drop(sender.send(outcome)));
+    let saved = receiver.recv().unwrap_or_else(|_| Err(std::io::Error::other("the log was closed")));
     saved.map_err(|source| Error::Vote { dir: dir.to_owned(), source })?;
+
     wal.close();
     Ok(())
 }

@@ -48,37 +48,44 @@ pub struct Recovered {
 pub fn keep_only(member: u64, wal: &Wal, store: &Store) -> Result<Option<SoleMembership>, Fatal> {
     load::check_agreement(wal, store)?;
     let applied = load::applied(store)?;
-    let state = applied.position.map(|at| LogId { term: at.term, node: at.node, index: at.index });
+    let applied_id = applied.position.map(|position| LogId {
+        term: position.term,
+        node: position.node,
+        index: position.index,
+    });
     let last = wal.state().last;
-    if state.is_none() && last.is_none() {
+    if applied_id.is_none() && last.is_none() {
         return Ok(None);
     }
-    let kept = committed_index(wal, state.map_or(0, |id| id.index));
-    let membership = membership(wal, &applied, kept)?;
-    let Some(own) = membership.nodes.iter().find(|node| node.id == member) else {
+
+    let committed = committed_index(wal, applied_id.map_or(0, |id| id.index));
+    let membership = membership(wal, &applied, committed)?;
+    let Some(local) = membership.nodes.iter().find(|node| node.id == member) else {
         return Err(Fatal(format!(
-            "member {member:x} is not in its cluster any more, so it cannot be made the only one; save its data with `tenure \
-             snapshot save --data-dir` and restore that"
+            "member {member:x} was removed from its cluster, so it cannot become the only member; save its data \
+             with `tenure snapshot save --data-dir` and restore that backup"
         )));
     };
     let members: Vec<u64> = membership.nodes.iter().map(|node| node.id).filter(|id| *id != member).collect();
     if members.is_empty() {
         return Ok(None);
     }
-    match state {
+
+    match applied_id {
         // The state was replaced by a snapshot, and the member stopped before the log was.
-        Some(state) if applied.installed && wal.id(state.index) != Some(state) => {
+        Some(applied_id) if applied.installed && wal.id(applied_id.index) != Some(applied_id) => {
             wal.truncate_after(None);
-            wal.purge(state);
+            wal.purge(applied_id);
         }
-        _ => wal.truncate_after(Some(kept)),
+        _ => wal.truncate_after(Some(committed)),
     }
-    let only = Membership {
+
+    let sole_membership = Membership {
         configs: vec![VoterSet { ids: vec![member] }],
-        nodes: vec![Node { id: member, peer_urls: own.peer_urls.clone(), voter_wanted: true }],
+        nodes: vec![Node { id: member, peer_urls: local.peer_urls.clone(), voter_wanted: true }],
     };
-    append(member, wal, kept + 1, last, only)?;
-    Ok(Some(SoleMembership { members, entries: last.map_or(0, |last| last.index.saturating_sub(kept)) }))
+    append(member, wal, committed + 1, last, sole_membership)?;
+    Ok(Some(SoleMembership { members, entries: last.map_or(0, |last| last.index.saturating_sub(committed)) }))
 }
 
 /// Appends the membership as the leader of a new term would, and waits until it is durable.
@@ -92,13 +99,15 @@ fn append(
     let term = wal.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |last| last.term)) + 1;
     let id = LogId { term, node: member, index };
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+
     wal.save_vote(Vote { term, node: member, committed: true }, |_| {});
     wal.save_committed(Some(id));
     // The log writes in order, so the vote is durable once the entry is.
     let entry = Payload::Membership(membership).encode();
     wal.append(vec![(id, entry)], move |outcome| drop(sender.send(outcome)));
+
     let written = receiver.recv().map_err(fatal)?;
-    written.map_err(|error| Fatal(format!("could not write the log: {error}; see to the disk")))
+    written.map_err(|error| Fatal(format!("could not write the log: {error}; check the disk")))
 }
 
 /// Returns the index of the last entry that this member knows to be committed.
@@ -127,9 +136,10 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
     let mut machine = load::machine(&store, 0)?;
     load::check_agreement(wal, &store)?;
     let mut applied = load::applied(&store)?;
-    let before = applied.position.map_or(0, |position| position.index);
-    let committed = committed_index(wal, before);
-    let mut next = before + 1;
+    let applied_index = applied.position.map_or(0, |position| position.index);
+    let committed = committed_index(wal, applied_index);
+
+    let mut next = applied_index + 1;
     while let Some(entries) = read(wal, &mut next, committed)? {
         let mut batch = Batch::new(&mut machine, &store, entries.len());
         for (id, bytes) in entries {
@@ -140,6 +150,7 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
         // Bounds the memory for writes that are not on disk yet.
         store.settled().wait()?;
     }
+
     let last = wal.state().last.map_or(0, |last| last.index);
     Ok(Recovered { machine, store, uncommitted: last.saturating_sub(committed) })
 }
@@ -147,6 +158,7 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
 fn apply(batch: &mut Batch<'_>, id: LogId, payload: Payload, applied: &mut Applied) -> Result<(), Fatal> {
     let position = LogPosition { term: id.term, node: id.node, index: id.index };
     applied.position = Some(position);
+
     match payload {
         Payload::Blank => {}
         Payload::Membership(membership) => {
@@ -155,8 +167,8 @@ fn apply(batch: &mut Batch<'_>, id: LogId, payload: Payload, applied: &mut Appli
             applied.membership = Some(membership);
         }
         Payload::Command(proposal) => {
-            let (command, by) = proposal.command(id.index).map_err(fatal)?;
-            if by.is_none_or(|by| batch.admit(by) == Admission::First) {
+            let (command, proposal_id) = proposal.command(id.index).map_err(fatal)?;
+            if proposal_id.is_none_or(|proposal_id| batch.admit(proposal_id) == Admission::First) {
                 batch.apply(Position { term: id.term, index: id.index }, &command)?;
             }
         }
@@ -169,6 +181,7 @@ fn read(wal: &Wal, next: &mut u64, upto: u64) -> Result<Option<Vec<(LogId, Bytes
     if *next > upto {
         return Ok(None);
     }
+
     let entries = wal.read(*next..upto + 1, READ_BYTES).map_err(fatal)?;
     let Some((last, _)) = entries.last() else { return Ok(None) };
     *next = last.index + 1;
@@ -197,10 +210,10 @@ mod tests {
     use super::*;
     use crate::entry::Proposal;
 
-    fn open(home: &Path) -> (Wal, Store) {
+    fn open(dir: &Path) -> (Wal, Store) {
         let options = WalOptions { workers: Workers::Caller, ..WalOptions::default() };
-        let wal = Wal::open(Arc::new(Files), &home.join("wal"), options).unwrap();
-        (wal, Store::open(&home.join("state"), StoreOptions::default()).unwrap())
+        let wal = Wal::open(Arc::new(Files), &dir.join("wal"), options).unwrap();
+        (wal, Store::open(&dir.join("state"), StoreOptions::default()).unwrap())
     }
 
     fn id(index: u64) -> LogId {
@@ -209,8 +222,8 @@ mod tests {
 
     /// Creates a log of three members with two puts that are known to be committed and one that is
     /// not, beside an empty store.
-    fn killed(home: &Path) {
-        let (wal, _store) = open(home);
+    fn killed(dir: &Path) {
+        let (wal, _store) = open(dir);
         let node = |id: u64| Node { id, peer_urls: vec![format!("http://m{id}:1")], voter_wanted: true };
         let membership =
             Membership { configs: vec![VoterSet { ids: vec![1, 2, 3] }], nodes: (1..=3).map(node).collect() };
@@ -219,6 +232,7 @@ mod tests {
             let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
             Proposal::new(Command { operation: Some(Operation::Put(put)), ..Command::default() }).0
         };
+
         wal.save_vote(Vote { term: 3, node: 1, committed: true }, |saved| saved.unwrap());
         wal.append(vec![(id(1), founding), (id(2), put("a"))], |done| done.unwrap());
         wal.append(vec![(id(3), put("b"))], |done| done.unwrap());
@@ -228,10 +242,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_knows_to_be_committed_is_recovered() {
-        let home = tempfile::tempdir().unwrap();
-        killed(home.path());
-        let (wal, store) = open(home.path());
+    fn recover_applies_committed_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        killed(dir.path());
+        let (wal, store) = open(dir.path());
+
         let recovered = recover(&wal, store).unwrap();
         assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (2, 1));
         let applied = recovered.store.snapshot().unwrap().applied().cloned().unwrap();
@@ -239,21 +254,24 @@ mod tests {
     }
 
     #[test]
-    fn the_others_are_forgotten_behind_what_is_committed() {
-        let home = tempfile::tempdir().unwrap();
-        killed(home.path());
-        let (wal, store) = open(home.path());
-        let forgotten = keep_only(2, &wal, &store).unwrap();
-        assert_eq!(forgotten, Some(SoleMembership { members: vec![1, 3], entries: 1 }));
+    fn sole_membership_follows_last_committed_entry() {
+        let dir = tempfile::tempdir().unwrap();
+        killed(dir.path());
+        let (wal, store) = open(dir.path());
+
+        let removed = keep_only(2, &wal, &store).unwrap();
+        assert_eq!(removed, Some(SoleMembership { members: vec![1, 3], entries: 1 }));
         let last = LogId { term: 4, node: 2, index: 4 };
         assert_eq!((wal.state().last, wal.committed()), (Some(last), Some(last)));
         assert_eq!(wal.vote(), Some(Vote { term: 4, node: 2, committed: true }));
-        assert_eq!(keep_only(2, &wal, &store).unwrap(), None, "once is enough");
-        let refused = keep_only(1, &wal, &store).unwrap_err().to_string();
-        assert!(refused.contains("not in its cluster any more"), "{refused}");
+
+        assert_eq!(keep_only(2, &wal, &store).unwrap(), None, "a second call changes nothing");
+        let error = keep_only(1, &wal, &store).unwrap_err().to_string();
+        assert!(error.contains("removed from its cluster"), "{error}");
+
         let recovered = recover(&wal, store).unwrap();
         assert_eq!((recovered.machine.index().live_keys(), recovered.uncommitted), (2, 0));
-        let members = recovered.machine.members().get(2).map(|own| own.peer_urls.clone());
+        let members = recovered.machine.members().get(2).map(|member| member.peer_urls.clone());
         assert_eq!(members, Some(vec!["http://m2:1".to_owned()]));
         assert!(recovered.machine.members().get(1).is_none());
     }

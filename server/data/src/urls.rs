@@ -1,12 +1,12 @@
-//! URLs of members. They keep the text that etcd would print, because member IDs are hashes of it. A
-//! general URL type would normalize it, for example drop `:80` and convert the host to lower case.
-//! No host name is resolved here.
+//! URLs of members. They keep the text that etcd would print, because member IDs are hashes of it.
+//! A general URL type would normalize it, for example drop `:80` and convert the host to lower
+//! case. No host name is resolved here.
 
 use std::fmt;
 use std::net::IpAddr;
 
 const NO_PEER_CALLS: &str =
-    "other members cannot call a unix socket of this machine, use http:// or https:// and an address";
+    "a peer URL must use http:// or https://, because other members cannot reach a Unix socket";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
@@ -33,18 +33,20 @@ impl Url {
     pub fn advertised(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let (scheme, address) = split_scheme(text)?;
+
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
             // Like etcd, host and path together are the file name, which is relative if there is a
             // host.
             if address.is_empty() || address.contains(['?', '#', '\0']) {
                 return Err(format!(
-                    "URL does not name a socket's file, as in unix:///run/tenure.sock: {text}"
+                    "URL must contain a socket path such as unix:///run/tenure.sock: {text}"
                 ));
             }
             return Ok(Url { text: text.to_owned(), scheme, host: address.to_owned(), port: 0 });
         }
-        if let Some(at) = address.find(['/', '?', '#', '@']) {
-            let part = if address[at..].starts_with('/') { "a path" } else { "a user, query or fragment" };
+
+        if let Some(index) = address.find(['/', '?', '#', '@']) {
+            let part = if address[index..].starts_with('/') { "a path" } else { "a user, query or fragment" };
             return Err(format!("URL must not contain {part}: {text}"));
         }
         let (host, port) = split_host_port(address)
@@ -117,12 +119,13 @@ pub fn peer_urls(text: &str) -> Result<Vec<Url>, String> {
 
 /// Parses comma-separated URLs. Returns them sorted and without duplicates, like etcd.
 pub fn list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<Vec<U>, String> {
-    const EXAMPLE: &str = "write for example http://10.0.0.1:2379";
+    const EXAMPLE: &str = "expected a URL such as http://10.0.0.1:2379";
     if text.trim().is_empty() {
-        return Err(format!("it names no URL; {EXAMPLE}"));
+        return Err(format!("no URL given; {EXAMPLE}"));
     }
+
     let urls = text.split(',').map(parse).collect::<Result<Vec<_>, _>>();
-    let mut urls = urls.map_err(|why| format!("{why}; {EXAMPLE}"))?;
+    let mut urls = urls.map_err(|reason| format!("{reason}; {EXAMPLE}"))?;
     urls.sort();
     urls.dedup();
     Ok(urls)
@@ -142,15 +145,16 @@ fn split_scheme(text: &str) -> Result<(Scheme, &str), String> {
 
 fn split_host_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
-    let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-    let port = digits.then(|| port.parse().ok())??;
+    let is_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
+    let port = is_numeric.then(|| port.parse().ok())??;
+
     let host = match host.strip_prefix('[') {
         Some(rest) => rest.strip_suffix(']')?,
         None if host.contains(':') => return None,
         None => host,
     };
-    let clean = !host.contains(|c: char| c.is_whitespace() || c.is_control() || c == '[' || c == ']');
-    clean.then_some((host, port))
+    let is_valid = !host.contains(|c: char| c.is_whitespace() || c.is_control() || c == '[' || c == ']');
+    is_valid.then_some((host, port))
 }
 
 #[cfg(test)]
@@ -160,12 +164,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_keeps_its_text() {
+    fn url_keeps_its_original_text() {
         for text in
             ["http://127.0.0.1:2379", "http://EXAMPLE.com:80", "https://[::1]:443", "http://node-1.x:0"]
         {
             assert_eq!(Url::advertised(text).unwrap().to_string(), text);
         }
+
         let url = Url::advertised(" http://[fe80::1]:2380 ").unwrap();
         assert_eq!((url.as_str(), url.host(), url.port()), ("http://[fe80::1]:2380", "fe80::1", 2380));
         assert_eq!(url.scheme(), Scheme::Http);
@@ -173,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_etcds_words() {
+    fn url_errors_match_etcd() {
         let cases = [
             ("localhost:2379", "URL scheme must be http or https: localhost:2379"),
             ("ftp://localhost:2379", "URL scheme must be http or https: ftp://localhost:2379"),
@@ -187,23 +192,24 @@ mod tests {
             ("http://localhost:2379/", "URL must not contain a path: http://localhost:2379/"),
             ("http://u@localhost:1", "URL must not contain a user, query or fragment: http://u@localhost:1"),
             ("http://:2379", "unexpected empty host (http://:2379)"),
-            ("unix://", "URL does not name a socket's file, as in unix:///run/tenure.sock: unix://"),
+            ("unix://", "URL must contain a socket path such as unix:///run/tenure.sock: unix://"),
         ];
+
         for (text, expected) in cases {
             assert_eq!(Url::advertised(text).unwrap_err(), expected);
         }
     }
 
     #[test]
-    fn lists_are_sorted_and_without_repetition() {
+    fn url_lists_are_sorted_and_deduplicated() {
         let urls = peer_urls("http://b:1, http://a:1,http://b:1").unwrap();
         assert_eq!(urls.iter().map(Url::as_str).collect::<Vec<_>>(), ["http://a:1", "http://b:1"]);
-        assert!(peer_urls("").unwrap_err().contains("names no URL"));
+        assert!(peer_urls("").unwrap_err().contains("no URL given"));
         assert!(peer_urls("http://a:1,").is_err());
     }
 
     #[test]
-    fn the_same_door_may_have_two_spellings() {
+    fn same_address_ignores_case_and_localhost_alias() {
         let same = |a: &str, b: &str| Url::peer(a).unwrap().same_address(&Url::peer(b).unwrap());
         assert!(same("http://localhost:1", "http://127.0.0.1:1"));
         assert!(same("http://Node:1", "http://node:1"));

@@ -1,5 +1,5 @@
 //! Parses quantities: durations as in Go (`1h30m`), sizes in bytes (`512MB`, `2GiB`), and booleans
-//! as in Go's flag package. All programs read them with this crate. An error text is written to
+//! as in Go's flag package. All binaries read them with this crate. An error text is written to
 //! follow the refused value.
 
 use std::time::Duration;
@@ -37,14 +37,15 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         return Ok(Duration::ZERO);
     }
     if unsigned.starts_with('-') {
-        return Err("a duration here cannot be negative".to_owned());
+        return Err("the duration must not be negative".to_owned());
     }
     if !unsigned.is_empty() && unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("it has no unit; write for example {unsigned}s or {unsigned}ms"));
+        return Err(format!("missing unit; use for example {unsigned}s or {unsigned}ms"));
     }
+
     match nanoseconds(unsigned) {
         Some(total) => Ok(Duration::from_nanos(total)),
-        None => Err("it is not a duration; write for example 300ms, 5s or 1h30m".to_owned()),
+        None => Err("expected a duration such as 300ms, 5s or 1h30m".to_owned()),
     }
 }
 
@@ -53,13 +54,13 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 pub fn milliseconds(text: &str) -> Result<Duration, String> {
     match text.parse::<u32>() {
         Ok(ms) => Ok(Duration::from_millis(u64::from(ms))),
-        Err(_) => duration(text).map_err(|_| "write a number of milliseconds, for example 100".to_owned()),
+        Err(_) => duration(text).map_err(|_| "expected a number of milliseconds such as 100".to_owned()),
     }
 }
 
 /// Parses a number of bytes, with or without a unit.
 pub fn bytes(text: &str) -> Result<u64, String> {
-    size(text).ok_or_else(|| "it is not a size; write bytes or for example 512MB or 2GiB".to_owned())
+    size(text).ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
 }
 
 /// Like [`bytes()`], but allows a negative number.
@@ -68,7 +69,7 @@ pub fn signed_bytes(text: &str) -> Result<i64, String> {
         Some(rest) => (-1, rest),
         None => (1, text),
     };
-    let magnitude = i64::try_from(bytes(unsigned)?).map_err(|_| "it is too large".to_owned())?;
+    let magnitude = i64::try_from(bytes(unsigned)?).map_err(|_| "the size is too large".to_owned())?;
     Ok(sign * magnitude)
 }
 
@@ -81,26 +82,33 @@ pub fn whole_number(text: &str) -> Option<String> {
         None => ("", text.strip_prefix('+').unwrap_or(text)),
     };
     let digits = unsigned.replace('_', "");
-    let grouped = unsigned.starts_with(|c: char| c.is_ascii_digit()) && !unsigned.ends_with('_');
+    let is_well_formed = unsigned.starts_with(|c: char| c.is_ascii_digit()) && !unsigned.ends_with('_');
+
     for (prefix, radix) in [("0x", 16), ("0o", 8), ("0b", 2)] {
         if let Some(rest) = digits.to_ascii_lowercase().strip_prefix(prefix) {
-            return u64::from_str_radix(rest, radix).ok().filter(|_| grouped).map(|n| format!("{sign}{n}"));
+            return u64::from_str_radix(rest, radix)
+                .ok()
+                .filter(|_| is_well_formed)
+                .map(|n| format!("{sign}{n}"));
         }
     }
+
     let (mantissa, exponent) = match digits.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),
         None => (digits.as_str(), 0),
     };
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let all = format!("{whole}{fraction}");
-    if !grouped || all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+    let all_digits = format!("{whole}{fraction}");
+    if !is_well_formed || all_digits.is_empty() || !all_digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     // Position of the decimal point after applying the exponent. Only zeros may follow it.
     let point = i32::try_from(whole.len()).ok()?.checked_add(exponent)?;
     let point = usize::try_from(point).ok().filter(|at| *at <= 40)?;
-    let padded = format!("{all:0<point$}");
+    let padded = format!("{all_digits:0<point$}");
     let (number, rest) = padded.split_at(point);
+
     let number = number.trim_start_matches('0');
     let number = if number.is_empty() { "0" } else { number };
     rest.bytes().all(|byte| byte == b'0').then(|| format!("{sign}{number}"))
@@ -111,7 +119,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("it must be true or false".to_owned()),
+        _ => Err("expected true or false".to_owned()),
     }
 }
 
@@ -122,10 +130,12 @@ fn nanoseconds(text: &str) -> Option<u64> {
         let (number, after) = rest.split_at(number_len(rest));
         let unit_len = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
         let (unit, after) = after.split_at(unit_len);
+
         let (_, nanoseconds) = DURATION_UNITS.iter().find(|(name, _)| *name == unit)?;
         total = total.checked_add(scaled(number, *nanoseconds)?)?;
         rest = after;
     }
+
     (!text.is_empty()).then_some(total)
 }
 
@@ -148,12 +158,14 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
     if whole.len() + fraction.len() == 0 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     // Nine decimal places keep the calculation from overflowing; further ones are ignored.
     let fraction = &fraction[..fraction.len().min(9)];
-    let places = 10_u128.pow(fraction.len() as u32);
+    let denominator = 10_u128.pow(fraction.len() as u32);
     let fraction: u128 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
-    let part = u64::try_from(fraction * u128::from(unit) / places).ok()?;
+
+    let part = u64::try_from(fraction * u128::from(unit) / denominator).ok()?;
     whole.checked_mul(unit)?.checked_add(part)
 }
 
@@ -162,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn durations_parse_as_in_go() {
         let cases = [
             ("0", 0),
             ("0s", 0),
@@ -181,15 +193,16 @@ mod tests {
         for (text, nanoseconds) in cases {
             assert_eq!(duration(text), Ok(Duration::from_nanos(nanoseconds)), "{text}");
         }
+
         for text in ["", "s", "5", "5x", "5s5", "1.2.3s", ".s", "-5s", "1 s", "9999999999h", "5S", "\u{661}s"]
         {
             assert!(duration(text).is_err(), "{text}");
         }
-        assert_eq!(duration("5"), Err("it has no unit; write for example 5s or 5ms".to_owned()));
+        assert_eq!(duration("5"), Err("missing unit; use for example 5s or 5ms".to_owned()));
     }
 
     #[test]
-    fn bare_numbers_are_milliseconds_where_etcd_counts_so() {
+    fn bare_number_parses_as_milliseconds() {
         assert_eq!(milliseconds("100"), Ok(Duration::from_millis(100)));
         assert_eq!(milliseconds("1s"), Ok(Duration::from_secs(1)));
         for text in ["", "-5", "1x", "99999999999"] {
@@ -198,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_take_units_of_both_kinds() {
+    fn sizes_accept_decimal_and_binary_units() {
         let cases = [
             ("0", 0),
             ("1572864", 1_572_864),
@@ -213,9 +226,11 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(bytes(text), Ok(expected), "{text}");
         }
+
         for text in ["", "GiB", "1XB", "1.2.3", "-1", "99999999TiB", "0x10", "1bb"] {
             assert!(bytes(text).is_err(), "{text}");
         }
+
         assert_eq!(signed_bytes("-1"), Ok(-1));
         assert_eq!(signed_bytes("8GiB"), Ok(8 << 30));
         assert!(signed_bytes("99999999999999999999").is_err());
@@ -223,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_have_many_spellings() {
+    fn whole_number_accepts_yaml_and_go_notations() {
         let cases = [
             ("8.589934592e+09", "8589934592"),
             ("1.572864e+06", "1572864"),
@@ -252,13 +267,14 @@ mod tests {
             ("1e", ""),
             ("0x", ""),
         ];
+
         for (text, expected) in cases {
             assert_eq!(whole_number(text).unwrap_or_default(), expected, "{text}");
         }
     }
 
     #[test]
-    fn booleans_are_those_of_gos_flag_package() {
+    fn booleans_parse_as_in_go() {
         for text in ["1", "t", "T", "true", "TRUE", "True"] {
             assert_eq!(boolean(text), Ok(true));
         }
