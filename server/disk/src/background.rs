@@ -32,8 +32,8 @@ pub fn start<T: Send + 'static>(
 /// # Errors
 /// The system has no thread left, or forbids it, as sandboxes do.
 pub fn check() -> io::Result<()> {
-    let trying = thread::Builder::new().name("priority".to_owned()).spawn(step_back)?;
-    trying.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let probe = thread::Builder::new().name("priority".to_owned()).spawn(step_back)?;
+    probe.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Lowers the priority of the calling thread and of all threads that it will start.

@@ -9,7 +9,7 @@
 //!  SHA-256    of everything before
 //! ```
 //!
-//! A records frame contains many `[place 13][length u32][bytes]`, a meta frame many `[length
+//! A records frame contains many `[id 13][length u32][bytes]`, a meta frame many `[length
 //! u32][key][length u32][value]`. The head frame contains the caller's description of the backup.
 
 mod reader;
@@ -46,12 +46,13 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     let mut stream = Stream { digest: Sha256::new(), written: 0, send, listening: true };
     stream.put(Bytes::from_static(MAGIC));
     stream.frame(Kind::Head, head);
+
     let mut records = 0u64;
     let mut pairs = 0u64;
     let mut body = BytesMut::with_capacity(FRAME_BYTES + 4096);
     for record in snapshot.records() {
-        let (place, bytes): (Place, Bytes) = record?;
-        body.put_slice(&place.encode());
+        let (record_id, bytes): (Place, Bytes) = record?;
+        body.put_slice(&record_id.encode());
         body.put_u32(bytes.len() as u32);
         body.put_slice(&bytes);
         records += 1;
@@ -60,6 +61,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
         }
     }
     stream.flush(Kind::Records, &mut body);
+
     for pair in snapshot.meta() {
         let (key, value): (Bytes, Bytes) = pair?;
         if *key == *SIGNING_KEY {
@@ -75,6 +77,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
         }
     }
     stream.flush(Kind::Meta, &mut body);
+
     stream.frame(Kind::End, &[records.to_be_bytes(), pairs.to_be_bytes()].concat());
     stream.finish();
     Ok(())

@@ -89,7 +89,7 @@ pub trait DiskFile: Send + Sync {
         while written < bytes.len() {
             match self.write_at(&bytes[written..], offset + written as u64) {
                 Ok(0) => {
-                    return Err(io::Error::new(io::ErrorKind::WriteZero, "the disk takes no more bytes"));
+                    return Err(io::Error::new(io::ErrorKind::WriteZero, "the disk accepted no bytes"));
                 }
                 Ok(n) => written += n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -106,15 +106,15 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    pub(crate) fn new(held: impl Send + Sync + 'static) -> DirLock {
-        DirLock { _held: Box::new(held) }
+    pub(crate) fn new(lock: impl Send + Sync + 'static) -> DirLock {
+        DirLock { _held: Box::new(lock) }
     }
 
     /// Returns the error for a directory that is already locked, with the same text for all
     /// implementations.
     pub(crate) fn busy(dir: &Path) -> io::Error {
         let text = format!(
-            "the data directory {} is in use by another process: stop that one, or give this one a directory of its own",
+            "the data directory {} is in use by another process; stop that process, or choose another directory",
             dir.display()
         );
         io::Error::new(io::ErrorKind::ResourceBusy, text)
@@ -131,14 +131,16 @@ impl Disk for Files {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
+
         if dir.is_dir() {
-            // The process that created the directory may have died before syncing it. If we may not open the
-            // parent, we did not create it.
+            // The process that created the directory may have died before syncing it. If we may not
+            // open the parent, we did not create it.
             return match self.sync_dir(parent) {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 outcome => outcome,
             };
         }
+
         self.create_dir(parent)?;
         match DirBuilder::new().mode(0o700).create(dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -230,11 +232,13 @@ mod tests {
     #[test]
     fn files_and_directories_are_private() {
         use std::os::unix::fs::PermissionsExt;
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join("a/b");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("a/b");
+
         Files.create_dir(&dir).unwrap();
         Files.create_dir(&dir).unwrap();
         Files.create(&dir.join("f")).unwrap();
+
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&dir), mode(&dir.join("f"))), (0o700, 0o600));
     }
@@ -242,15 +246,17 @@ mod tests {
     /// A second process is refused with a message that says what to do, and can lock the directory
     /// afterwards.
     #[test]
-    fn a_locked_directory_refuses_the_second_holder() {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join("a/b");
+    fn locked_directory_rejects_second_lock() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("a/b");
         Files.create_dir(&dir).unwrap();
-        let held = Files.lock(&dir).unwrap();
-        let refused = Files.lock(&dir).err().unwrap();
-        assert_eq!(refused.kind(), io::ErrorKind::ResourceBusy);
-        assert!(refused.to_string().contains("in use by another process"), "{refused}");
-        drop(held);
+
+        let lock = Files.lock(&dir).unwrap();
+        let error = Files.lock(&dir).err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
+        assert!(error.to_string().contains("in use by another process"), "{error}");
+
+        drop(lock);
         Files.lock(&dir).unwrap();
     }
 }

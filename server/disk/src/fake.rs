@@ -102,63 +102,69 @@ struct Faults {
 impl FakeDisk {
     /// Returns an independent copy, including unsynced writes.
     pub fn fork(&self) -> FakeDisk {
-        let mut world = self.world.lock().clone();
-        world.locks.clear();
-        FakeDisk { world: Arc::new(Mutex::new(world)), creating: Arc::default() }
+        let mut state = self.world.lock().clone();
+        state.locks.clear();
+        FakeDisk { world: Arc::new(Mutex::new(state)), creating: Arc::default() }
     }
 
     /// Simulates a power cut and restart. `loss` decides which unsynced data survives. Open handles
     /// fail from then on, locks are released, and faults end.
     pub fn cut_power(&self, loss: Loss) {
-        let mut world = self.world.lock();
-        let writes = std::mem::take(&mut world.unsynced);
-        let names = std::mem::take(&mut world.names_unsynced);
-        let mut chance = match loss {
+        let mut state = self.world.lock();
+        let writes = std::mem::take(&mut state.unsynced);
+        let names = std::mem::take(&mut state.names_unsynced);
+
+        let mut rng = match loss {
             Loss::Pages(seed) | Loss::Sectors(seed) => Chance(seed),
             _ => Chance(0),
         };
         // Either one page in `one_in` is lost, or only one in `one_in` survives.
-        let one_in = 2 << chance.below(8);
-        let rest_arrives = chance.below(2) == 0;
+        let one_in = 2 << rng.below(8);
+        let most_survive = rng.below(2) == 0;
+
         let names_kept = match loss {
             Loss::Everything | Loss::After(_) => 0,
             Loss::Nothing => names.len(),
             // A journaled directory keeps the order of its changes, so a prefix of them survives.
-            Loss::Pages(_) | Loss::Sectors(_) => chance.below(names.len() as u64 + 1) as usize,
+            Loss::Pages(_) | Loss::Sectors(_) => rng.below(names.len() as u64 + 1) as usize,
         };
         for change in &names[..names_kept] {
-            change.apply(&mut world.names_durable);
+            change.apply(&mut state.names_durable);
         }
+
+        // Each write survives or is lost page by page.
         let mut left = if let Loss::After(bytes) = loss { bytes } else { u64::MAX };
         for write in writes {
             let page = if matches!(loss, Loss::Sectors(_)) { 512 } else { PAGE };
             let mut from = 0;
             while from < write.bytes.len() {
-                let at = write.offset + from as u64;
-                let end = write.bytes.len().min(from + (page - at % page) as usize);
+                let offset = write.offset + from as u64;
+                let end = write.bytes.len().min(from + (page - offset % page) as usize);
                 let kept = match loss {
                     Loss::Everything => 0,
                     Loss::Nothing => end - from,
                     Loss::After(_) => left.min((end - from) as u64) as usize,
                     Loss::Pages(_) | Loss::Sectors(_) => {
-                        let arrives = (chance.below(one_in) != 0) == rest_arrives;
-                        (end - from) * usize::from(arrives)
+                        let survives = (rng.below(one_in) != 0) == most_survive;
+                        (end - from) * usize::from(survives)
                     }
                 };
                 left = left.saturating_sub((end - from) as u64);
-                world.node(write.node).arrive(at, &write.bytes[from..from + kept]);
+                state.node(write.node).arrive(offset, &write.bytes[from..from + kept]);
                 from = end;
             }
         }
-        world.names = world.names_durable.clone();
-        let named: BTreeSet<u64> = world.names.values().copied().collect();
-        world.nodes.retain(|node, _| named.contains(node));
-        for node in world.nodes.values_mut() {
+
+        // After the restart, only durable data is visible.
+        state.names = state.names_durable.clone();
+        let named: BTreeSet<u64> = state.names.values().copied().collect();
+        state.nodes.retain(|node, _| named.contains(node));
+        for node in state.nodes.values_mut() {
             node.seen.clone_from(&node.durable);
         }
-        world.locks.clear();
-        world.faults = Faults::default();
-        world.life += 1;
+        state.locks.clear();
+        state.faults = Faults::default();
+        state.life += 1;
     }
 
     /// Limits the number of bytes by which all files together may still grow. Then the disk is
@@ -172,16 +178,16 @@ impl FakeDisk {
         self.world.lock().faults.write_bytes_max = bytes;
     }
 
-    /// Makes one file sync fail after `good` successful ones. As on Linux, the pages then count as
+    /// Makes one file sync fail after that many `successes`. As on Linux, the pages then count as
     /// clean: they can be read but are never written, and the next sync reports no error.
-    pub fn fail_sync_after(&self, good: u64) {
-        self.world.lock().faults.syncs_left = Some(good);
+    pub fn fail_sync_after(&self, successes: u64) {
+        self.world.lock().faults.syncs_left = Some(successes);
     }
 
-    /// Makes every change (write, sync or name) fail after `good` successful ones, until the next
+    /// Makes every change (write, sync or name) fail after that many `successes`, until the next
     /// power cut or [`FakeDisk::end_faults`].
-    pub fn die_after(&self, good: u64) {
-        self.world.lock().faults.changes_left = Some(good);
+    pub fn die_after(&self, successes: u64) {
+        self.world.lock().faults.changes_left = Some(successes);
     }
 
     /// Makes file syncs report success without doing anything, as some drives with their own cache
@@ -208,8 +214,8 @@ impl FakeDisk {
     /// Flips one bit of a file, in both the visible and the durable content. Bit 0 is the lowest
     /// bit of the first byte.
     pub fn flip(&self, path: &Path, bit: u64) {
-        let mut world = self.world.lock();
-        let node = world.at(path);
+        let mut state = self.world.lock();
+        let node = state.at(path);
         for content in [&mut node.seen, &mut node.durable] {
             if let Some(byte) = content.get_mut((bit / 8) as usize) {
                 *byte ^= 1 << (bit % 8);
@@ -220,16 +226,16 @@ impl FakeDisk {
     /// Overwrites part of a file, in both the visible and the durable content, as a media fault
     /// would.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) {
-        let mut world = self.world.lock();
-        let node = world.at(path);
+        let mut state = self.world.lock();
+        let node = state.at(path);
         node.arrive(offset, bytes);
         node.see(offset, bytes);
     }
 
     /// Truncates a file to `bytes`, in both the visible and the durable content.
     pub fn shorten(&self, path: &Path, bytes: u64) {
-        let mut world = self.world.lock();
-        let node = world.at(path);
+        let mut state = self.world.lock();
+        let node = state.at(path);
         node.seen.truncate(bytes as usize);
         node.durable.truncate(bytes as usize);
     }
@@ -263,13 +269,13 @@ impl World {
     /// Returns the node of the file at `path`. Panics if the file does not exist, which is an error
     /// in the test.
     fn at(&mut self, path: &Path) -> &mut Node {
-        let node = *self.names.get(path).expect("the test names a file that exists");
+        let node = *self.names.get(path).expect("the file exists");
         self.node(node)
     }
 
     fn change(&mut self) -> io::Result<()> {
         match &mut self.faults.changes_left {
-            Some(0) => Err(io::Error::other("the power is about to go")),
+            Some(0) => Err(io::Error::other("simulated disk failure")),
             Some(left) => {
                 *left -= 1;
                 Ok(())
@@ -332,59 +338,59 @@ impl Disk for FakeDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let world = self.world.lock();
-        let inside = world.names.keys().filter(|path| path.parent() == Some(dir));
-        Ok(inside.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned())).collect())
+        let state = self.world.lock();
+        let paths = state.names.keys().filter(|path| path.parent() == Some(dir));
+        Ok(paths.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned())).collect())
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let world = self.world.lock();
-        let node = world.known(path)?;
-        Ok(Arc::new(FakeFile { disk: self.clone(), node, life: world.life, direct: false }))
+        let state = self.world.lock();
+        let node = state.known(path)?;
+        Ok(Arc::new(FakeFile { disk: self.clone(), node, life: state.life, direct: false }))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let _creating = self.creating.lock();
-        let mut world = self.world.lock();
-        let node = world.next_node;
-        world.rename(NameChange::Put(path.to_owned(), node))?;
-        world.next_node += 1;
-        world.nodes.insert(node, Node::default());
-        Ok(Arc::new(FakeFile { disk: self.clone(), node, life: world.life, direct: false }))
+        let mut state = self.world.lock();
+        let node = state.next_node;
+        state.rename(NameChange::Put(path.to_owned(), node))?;
+        state.next_node += 1;
+        state.nodes.insert(node, Node::default());
+        Ok(Arc::new(FakeFile { disk: self.clone(), node, life: state.life, direct: false }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut world = self.world.lock();
-        world.known(from)?;
-        world.rename(NameChange::Rename(from.to_owned(), to.to_owned()))
+        let mut state = self.world.lock();
+        state.known(from)?;
+        state.rename(NameChange::Rename(from.to_owned(), to.to_owned()))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut world = self.world.lock();
-        world.known(path)?;
-        world.rename(NameChange::Remove(path.to_owned()))
+        let mut state = self.world.lock();
+        state.known(path)?;
+        state.rename(NameChange::Remove(path.to_owned()))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut world = self.world.lock();
-        world.change()?;
-        let (synced, rest) = std::mem::take(&mut world.names_unsynced)
+        let mut state = self.world.lock();
+        state.change()?;
+
+        let (synced, rest): (Vec<NameChange>, _) = std::mem::take(&mut state.names_unsynced)
             .into_iter()
             .partition(|change| change.dir() == Some(dir));
-        world.names_unsynced = rest;
-        let synced: Vec<NameChange> = synced;
+        state.names_unsynced = rest;
         for change in synced {
-            change.apply(&mut world.names_durable);
+            change.apply(&mut state.names_durable);
         }
         Ok(())
     }
 
     fn lock(&self, dir: &Path) -> io::Result<DirLock> {
-        let mut world = self.world.lock();
-        if !world.locks.insert(dir.to_owned()) {
+        let mut state = self.world.lock();
+        if !state.locks.insert(dir.to_owned()) {
             return Err(DirLock::busy(dir));
         }
-        Ok(DirLock::new(FakeLock { disk: self.clone(), dir: dir.to_owned(), life: world.life }))
+        Ok(DirLock::new(FakeLock { disk: self.clone(), dir: dir.to_owned(), life: state.life }))
     }
 }
 
@@ -396,9 +402,9 @@ struct FakeLock {
 
 impl Drop for FakeLock {
     fn drop(&mut self) {
-        let mut world = self.disk.world.lock();
-        if world.life == self.life {
-            world.locks.remove(&self.dir);
+        let mut state = self.disk.world.lock();
+        if state.life == self.life {
+            state.locks.remove(&self.dir);
         }
     }
 }
@@ -420,6 +426,7 @@ fn place(content: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }
+
     let from = offset as usize;
     let end = offset as usize + bytes.len();
     if content.len() < end {

@@ -1,6 +1,6 @@
 //! Stores the state machine's data in one ordered database on disk: all history records (`rev`) and
-//! the other replicated state (`meta`). The store knows places, bytes and order. It knows neither
-//! the meaning of a record nor the contents of the log.
+//! the other replicated state (`meta`). The store knows record ids, bytes and order. It knows
+//! neither the meaning of a record nor the contents of the log.
 //!
 //! # Writes are asynchronous
 //!
@@ -19,14 +19,14 @@
 //!
 //! - Purge the log only up to the `applied` that [`Store::sync`] returned.
 //! - Compare [`Store::applied`] with the first index of the log at start. A gap means that the
-//!   database lost more than its unsynced tail, as the library opens some damaged journals without
+//!   database lost more than its unsynced tail, as fjall opens some damaged journals without
 //!   an error. Set the store aside and rebuild it.
 //! - Await [`Store::room`] before applying more. Nothing else bounds the backlog.
 //!
 //! # Reads
 //!
 //! A record is looked up in the backlog, then in the read cache, then in the database. The record
-//! at a place never changes, so a cache entry can be outdated only if the record was dropped, and
+//! with an id never changes, so a cache entry can be outdated only if the record was dropped, and
 //! drops invalidate the cache. A batch leaves the backlog only after the database shows it, so a
 //! reader that keeps this order never misses a write.
 //!
@@ -159,9 +159,9 @@ impl Store {
     pub fn sync(&self) -> Result<Option<Bytes>, Fatal> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         self.sync_then(Box::new(move |outcome| drop(sender.send(outcome))));
-        receiver
-            .recv()
-            .unwrap_or_else(|_| Err(Fatal("sync the store: its thread has ended; restart the server".into())))
+        receiver.recv().unwrap_or_else(|_| {
+            Err(Fatal("cannot sync the store: its thread has exited; restart the server".into()))
+        })
     }
 
     /// Like [`Store::sync`], but returns at once. `done` is called on the store's thread and must
@@ -171,7 +171,7 @@ impl Store {
         self.thread.work();
     }
 
-    /// Visits the records in `from <= place < to`, in order, as of this call. Blocks for the disk.
+    /// Visits the records in `from <= id < to`, in order, as of this call. Blocks for the disk.
     pub fn scan(
         &self,
         from: Place,
@@ -179,8 +179,8 @@ impl Store {
         visit: &mut dyn FnMut(Place, Bytes) -> ControlFlow<()>,
     ) -> Result<(), Fatal> {
         for item in self.shared().scan(from, to)? {
-            let (place, bytes) = item?;
-            if visit(place, bytes).is_break() {
+            let (record_id, bytes) = item?;
+            if visit(record_id, bytes).is_break() {
                 break;
             }
         }
@@ -264,8 +264,8 @@ impl Store {
 }
 
 impl Records for Store {
-    fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
-        self.shared().record(place)
+    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+        self.shared().record(record_id)
     }
 }
 

@@ -3,13 +3,13 @@
 //! runtime, and reports completion through callbacks.
 //!
 //! ```text
-//!  caller ── append, save_vote, truncate_after, purge ──> book (in memory, at once) ──> queue
+//!  caller ── append, save_vote, truncate_after, purge ──> state (in memory, at once) ─> queue
 //!                                                           ^ read: tail or files        │ the whole queue
 //!                                                           │                            v
 //!         done(Ok) in order <── settle: positions, released segments <── writer: one batch, one write, one sync
 //!                                                                        │ needs a file      ^ prepared, filled with zeros
 //!                                                                        v                   │
-//!                                                                      stock: prepares and recycles files
+//!                                                                      pool: prepares and recycles files
 //! ```
 //!
 //! | thread | owner | input | output | bound | when full |
@@ -17,8 +17,8 @@
 //! | wal-writer | `Writer` | the queue in `State` | `done` callbacks | the callers' requests in flight | callers limit them |
 //! | wal-segments | `segment_pool::SegmentPreparer` | prepare, retire | a prepared segment | one prepared, `spares_max` kept | files are deleted |
 //!
-//! `recovery` explains how a torn write is told from a damaged one, `sector` and `record` define
-//! the format, `writer` contains the group commit, and `appender` the writes themselves.
+//! `recovery` explains how a torn write is distinguished from a damaged one, `sector` and `record`
+//! define the format, `writer` contains the group commit, and `appender` the writes themselves.
 
 mod appender;
 mod extent;
@@ -130,12 +130,12 @@ pub struct Observer(Option<Arc<EventHandler>>);
 type EventHandler = dyn Fn(WalEvent<'_>) + Send + Sync;
 
 impl Observer {
-    pub fn new(hear: impl Fn(WalEvent<'_>) + Send + Sync + 'static) -> Observer {
-        Observer(Some(Arc::new(hear)))
+    pub fn new(handler: impl Fn(WalEvent<'_>) + Send + Sync + 'static) -> Observer {
+        Observer(Some(Arc::new(handler)))
     }
 
     fn notify(&self, event: WalEvent<'_>) {
-        if let Some(hear) = &self.0 {
+        if let Some(handler) = &self.0 {
             hear(event);
         }
     }
@@ -165,20 +165,20 @@ pub enum WalEvent<'a> {
 /// Error for a log that cannot be opened. Each message says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("could not {attempt} {}: {source}; see to the disk, then start this member again", path.display())]
+    #[error("could not {attempt} {}: {source}; check the disk, then restart this member", path.display())]
     Io { attempt: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "the log file {} is damaged at byte {offset}: {what}; acknowledged writes may be lost here, so this member does \
+        "the log file {} is damaged at byte {offset}: {reason}; acknowledged writes may be lost, so this member does \
          not start: remove it from the cluster and add it again with an empty data directory, or restore a backup",
         file.display()
     )]
-    Damaged { file: PathBuf, offset: u64, what: String },
+    Damaged { file: PathBuf, offset: u64, reason: String },
     #[error(
-        "the log file {} has format {found}, this program reads format {known}: start the version that wrote it",
+        "the log file {} has format {found}, but this version supports format {known}; start the version that wrote it",
         file.display()
     )]
     Version { file: PathBuf, found: u32, known: u32 },
-    #[error("the log's options cannot be used: {0}")]
+    #[error("invalid log options: {0}")]
     Options(&'static str),
 }
 
@@ -234,20 +234,22 @@ impl Wal {
         options.check()?;
         let io = |attempt| move |source| OpenError::Io { attempt, path: dir.to_owned(), source };
         disk.create_dir(dir).map_err(io("create"))?;
+
         let recovered = recovery::recover(&*disk, dir)?;
         let Recovered { extent, map, start, prepared, empty, next_number, report } = recovered;
         let vote = start.standing.vote;
         let committed = start.standing.committed;
 
-        let stock = SegmentPool::open(disk, dir.to_owned(), &options, next_number, prepared);
-        let stock = stock.map_err(io("start the threads for"))?;
-        let mut writer = Writer::new(start, stock, &options);
+        let pool = SegmentPool::open(disk, dir.to_owned(), &options, next_number, prepared);
+        let pool = pool.map_err(io("start the threads for"))?;
+        let mut writer = Writer::new(start, pool, &options);
         writer.prepare(empty).map_err(io("prepare a log segment in"))?;
+
         let shared = Arc::new(Shared::new(State::new(extent, map, vote, committed, options.tail_bytes_max)));
         let worker = match options.workers {
             Workers::Caller | Workers::Hand => {
-                let at_once = options.workers == Workers::Caller;
-                Worker::Caller { writer: Box::new(Mutex::new(writer)), at_once }
+                let eager = options.workers == Workers::Caller;
+                Worker::Caller { writer: Box::new(Mutex::new(writer)), at_once: eager }
             }
             Workers::Threads => {
                 let queue = shared.clone();
@@ -256,6 +258,7 @@ impl Wal {
                 Worker::Thread(Mutex::new(Some(thread)))
             }
         };
+
         Ok(Wal { owner: Arc::new(Owner { shared, worker, recovery: report }) })
     }
 
@@ -274,7 +277,7 @@ impl Wal {
     /// Like [`Wal::append`], but does not wake a sleeping writer, so that more entries share one
     /// fsync. If it returns true, the caller must call [`Wal::wake`] soon. Otherwise the writer is
     /// running, or another caller will wake it.
-    #[must_use = "nobody else wakes the writer"]
+    #[must_use = "if true, the caller must wake the writer"]
     pub fn append_quietly(
         &self,
         entries: Vec<(LogId, Bytes)>,

@@ -1,4 +1,4 @@
-//! Reads a backup from start to end and verifies everything: lengths, the order of places and keys,
+//! Reads a backup from start to end and verifies everything: lengths, the order of ids and keys,
 //! counts, and the SHA-256. Its content must not be used before the end has been reached.
 
 use std::fmt;
@@ -33,7 +33,7 @@ pub struct Reader<R> {
     whole: Option<Summary>,
 }
 
-/// An item of a backup: first all records ordered by place, then the other state ordered by key.
+/// An item of a backup: first all records ordered by id, then the other state ordered by key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
     Record(Place, Bytes),
@@ -54,12 +54,12 @@ pub struct Summary {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error(
-        "it does not begin as a backup of Tenure's does; was it written by `tenure snapshot save` or `etcdctl snapshot save`?"
+        "the file is not a Tenure backup; create one with `tenure snapshot save` or `etcdctl snapshot save`"
     )]
     Foreign,
-    #[error("it is damaged at byte {offset}: {what}; use another copy")]
-    Damaged { offset: u64, what: String },
-    #[error("it could not be read at byte {offset}: {source}")]
+    #[error("the file is damaged at byte {offset}: {reason}; use another copy")]
+    Damaged { offset: u64, reason: String },
+    #[error("cannot read the file at byte {offset}: {source}")]
     Io { offset: u64, source: io::Error },
 }
 
@@ -88,6 +88,7 @@ impl<R: Read> Reader<R> {
             pairs: 0,
             whole: None,
         };
+
         let magic = reader.exactly(MAGIC.len() as u64, "the first line").map_err(|error| match error {
             ReadError::Damaged { .. } => ReadError::Foreign,
             other => other,
@@ -95,9 +96,10 @@ impl<R: Read> Reader<R> {
         if magic != MAGIC[..] {
             return Err(ReadError::Foreign);
         }
+
         let kind = reader.frame()?;
         if kind != Kind::Head as u8 {
-            return Err(reader.damaged_frame("there is no head"));
+            return Err(reader.damaged_frame("the header frame is missing"));
         }
         reader.head = std::mem::take(&mut reader.body);
         Ok(reader)
@@ -126,6 +128,7 @@ impl<R: Read> Reader<R> {
             if self.body.has_remaining() {
                 return if self.stage == Stage::Records { self.record() } else { self.pair() }.map(Some);
             }
+
             let kind = self.frame()?;
             match (Kind::ALL.into_iter().find(|known| *known as u8 == kind), self.stage) {
                 (Some(Kind::End), _) => {
@@ -133,38 +136,40 @@ impl<R: Read> Reader<R> {
                     self.stage = Stage::Ended;
                     return Ok(None);
                 }
-                (_, _) if self.body.is_empty() => return Err(self.damaged_frame("an empty frame")),
+                (_, _) if self.body.is_empty() => return Err(self.damaged_frame("empty frame")),
                 (Some(Kind::Records), Stage::Records) => {}
                 (Some(Kind::Meta), _) => self.stage = Stage::Meta,
                 (Some(kind), _) => {
-                    return Err(self.damaged_frame(format!("a frame of kind {kind:?} out of turn")));
+                    return Err(self.damaged_frame(format!("unexpected frame of kind {kind:?}")));
                 }
-                (None, _) => return Err(self.damaged_frame(format!("a frame of kind {kind}, which is none"))),
+                (None, _) => return Err(self.damaged_frame(format!("unknown frame kind {kind}"))),
             }
         }
     }
 
     fn record(&mut self) -> Result<Item, ReadError> {
-        let at = self.here();
-        let place = self.cut(Place::ENCODED_LEN)?;
-        let place =
-            Place::decode(&place).ok_or_else(|| damaged(at, format!("{place:?} is no place of a record")))?;
+        let offset = self.here();
+        let record_id = self.cut(Place::ENCODED_LEN)?;
+        let record_id = Place::decode(&record_id)
+            .ok_or_else(|| damaged(offset, format!("invalid record id {record_id:?}")))?;
         let bytes = self.part()?;
-        if self.last_place.is_some_and(|last| place <= last) {
-            return Err(damaged(at, format!("the record of {place:?} does not follow the one before")));
+        if self.last_place.is_some_and(|last| record_id <= last) {
+            return Err(damaged(offset, format!("record {record_id:?} is out of order")));
         }
-        self.last_place = Some(place);
+
+        self.last_place = Some(record_id);
         self.records += 1;
-        Ok(Item::Record(place, bytes))
+        Ok(Item::Record(record_id, bytes))
     }
 
     fn pair(&mut self) -> Result<Item, ReadError> {
-        let at = self.here();
+        let offset = self.here();
         let key = self.part()?;
         let value = self.part()?;
         if key == stored::APPLIED || self.last_key.as_ref().is_some_and(|last| key <= *last) {
-            return Err(damaged(at, format!("the state at {key:?} does not follow the one before")));
+            return Err(damaged(offset, format!("metadata key {key:?} is out of order")));
         }
+
         self.last_key = Some(key.clone());
         self.pairs += 1;
         Ok(Item::Meta(key, value))
@@ -174,26 +179,29 @@ impl<R: Read> Reader<R> {
     fn end(&mut self) -> Result<(), ReadError> {
         let expected = [self.records.to_be_bytes(), self.pairs.to_be_bytes()].concat();
         if self.body != expected {
-            let what = format!(
-                "{} records and {} pairs were read, its end speaks of others",
+            let reason = format!(
+                "{} records and {} pairs were read, but the end frame has different counts",
                 self.records, self.pairs
             );
-            return Err(self.damaged_frame(what));
+            return Err(self.damaged_frame(reason));
         }
-        let at = self.offset;
-        let padding = self.exactly((ALIGNMENT - at % ALIGNMENT) % ALIGNMENT, "the zeros at the end")?;
+
+        let offset = self.offset;
+        let padding = self.exactly((ALIGNMENT - offset % ALIGNMENT) % ALIGNMENT, "the padding")?;
         if let Some(stray) = padding.iter().position(|byte| *byte != 0) {
-            return Err(damaged(at + stray as u64, "there is something among the zeros at the end"));
+            return Err(damaged(offset + stray as u64, "non-zero byte in the padding"));
         }
-        let at = self.offset;
+
+        let offset = self.offset;
         let computed: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();
         let found = self.exactly(DIGEST_BYTES as u64, "the SHA-256")?;
         if found != computed[..] {
-            return Err(damaged(at, "the SHA-256 there is not that of what was read before it"));
+            return Err(damaged(offset, "SHA-256 mismatch"));
         }
         if !self.read(1)?.is_empty() {
-            return Err(damaged(self.offset - 1, "there is more after its end"));
+            return Err(damaged(self.offset - 1, "unexpected data after the checksum"));
         }
+
         self.whole =
             Some(Summary { records: self.records, pairs: self.pairs, size: self.offset, sha256: computed });
         Ok(())
@@ -201,23 +209,28 @@ impl<R: Read> Reader<R> {
 
     /// Reads the next frame and returns its kind.
     fn frame(&mut self) -> Result<u8, ReadError> {
-        let at = self.offset;
-        let mut start = self.exactly(5, "the beginning of a frame")?;
-        let length = u64::from(start.get_u32());
-        let kind = start.get_u8();
+        let offset = self.offset;
+        let mut header = self.exactly(5, "a frame header")?;
+        let length = u64::from(header.get_u32());
+        let kind = header.get_u8();
         if length > FRAME_BYTES_MAX {
-            return Err(damaged(at, format!("a frame of {length} bytes, more than there can be")));
+            return Err(damaged(
+                offset,
+                format!("frame length {length} exceeds the maximum of {FRAME_BYTES_MAX} bytes"),
+            ));
         }
-        (self.body_offset, self.body_length) = (self.offset, length as usize);
+
+        self.body_offset = self.offset;
+        self.body_length = length as usize;
         self.body = self.exactly(length, "a frame")?;
         Ok(kind)
     }
 
     /// Reads exactly `length` bytes.
-    fn exactly(&mut self, length: u64, what: &str) -> Result<Bytes, ReadError> {
+    fn exactly(&mut self, length: u64, section: &str) -> Result<Bytes, ReadError> {
         let bytes = self.read(length)?;
         if (bytes.len() as u64) < length {
-            return Err(damaged(self.offset, format!("it ends within {what}")));
+            return Err(damaged(self.offset, format!("unexpected end of file in {section}")));
         }
         self.digest.update(&bytes);
         Ok(bytes)
@@ -244,9 +257,9 @@ impl<R: Read> Reader<R> {
 
     fn cut(&mut self, length: usize) -> Result<Bytes, ReadError> {
         if self.body.len() < length {
-            let what =
-                format!("{length} bytes are said to be left in a frame that has {} more", self.body.len());
-            return Err(damaged(self.here(), what));
+            let reason =
+                format!("field length {length} exceeds the {} bytes left in the frame", self.body.len());
+            return Err(damaged(self.here(), reason));
         }
         Ok(self.body.split_to(length))
     }
@@ -256,8 +269,8 @@ impl<R: Read> Reader<R> {
         self.body_offset + (self.body_length - self.body.len()) as u64
     }
 
-    fn damaged_frame(&self, what: impl fmt::Display) -> ReadError {
-        damaged(self.body_offset, what)
+    fn damaged_frame(&self, reason: impl fmt::Display) -> ReadError {
+        damaged(self.body_offset, reason)
     }
 }
 
@@ -273,6 +286,6 @@ impl<R: Read> Iterator for Reader<R> {
     }
 }
 
-fn damaged(offset: u64, what: impl fmt::Display) -> ReadError {
-    ReadError::Damaged { offset, what: what.to_string() }
+fn damaged(offset: u64, reason: impl fmt::Display) -> ReadError {
+    ReadError::Damaged { offset, reason: reason.to_string() }
 }

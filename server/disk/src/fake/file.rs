@@ -18,42 +18,42 @@ pub(super) struct FakeFile {
 
 impl FakeFile {
     fn with<T>(&self, call: impl FnOnce(&mut World) -> io::Result<T>) -> io::Result<T> {
-        let mut world = self.disk.world.lock();
-        if world.life != self.life {
+        let mut state = self.disk.world.lock();
+        if state.life != self.life {
             return Err(io::Error::other("the power was cut since this file was opened"));
         }
-        call(&mut world)
+        call(&mut state)
     }
 }
 
 impl DiskFile for FakeFile {
     fn size(&self) -> io::Result<u64> {
-        self.with(|world| Ok(world.node(self.node).seen.len() as u64))
+        self.with(|state| Ok(state.node(self.node).seen.len() as u64))
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.with(|world| {
-            let seen = &world.node(self.node).seen;
-            let from = seen.len().min(offset as usize);
-            let count = buffer.len().min(seen.len() - from);
-            buffer[..count].copy_from_slice(&seen[from..from + count]);
+        self.with(|state| {
+            let visible = &state.node(self.node).seen;
+            let from = visible.len().min(offset as usize);
+            let count = buffer.len().min(visible.len() - from);
+            buffer[..count].copy_from_slice(&visible[from..from + count]);
             Ok(count)
         })
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
-        self.with(|world| {
-            let count = world.write(self.node, bytes, offset)?;
+        self.with(|state| {
+            let count = state.write(self.node, bytes, offset)?;
             if self.direct {
                 assert!((offset | bytes.len() as u64).is_multiple_of(PAGE), "not whole pages");
-                world.sync(self.node, &(offset..offset + count as u64))?;
+                state.sync(self.node, &(offset..offset + count as u64))?;
             }
             Ok(count)
         })
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.with(|world| world.sync(self.node, &(0..u64::MAX)))
+        self.with(|state| state.sync(self.node, &(0..u64::MAX)))
     }
 
     fn open_direct(&self) -> Option<Arc<dyn DiskFile>> {
@@ -67,6 +67,7 @@ impl DiskFile for FakeFile {
 impl World {
     fn write(&mut self, node: u64, bytes: &[u8], offset: u64) -> io::Result<usize> {
         self.change()?;
+
         let count = bytes.len().min(self.faults.write_bytes_max.unwrap_or(usize::MAX));
         let size = self.node(node).seen.len() as u64;
         let growth = (offset + count as u64).saturating_sub(size);
@@ -76,32 +77,36 @@ impl World {
             }
             *left -= growth;
         }
+
         self.node(node).see(offset, &bytes[..count]);
         self.unsynced.push(Write { node, offset, bytes: bytes[..count].to_vec() });
         Ok(count)
     }
 
     /// Makes all unsynced writes durable that touch this part of the file.
-    fn sync(&mut self, node: u64, part: &Range<u64>) -> io::Result<()> {
+    fn sync(&mut self, node: u64, range: &Range<u64>) -> io::Result<()> {
         self.change()?;
         self.syncs += 1;
         if self.faults.lying {
             return Ok(());
         }
+
         let (synced, rest): (Vec<Write>, Vec<Write>) =
             std::mem::take(&mut self.unsynced).into_iter().partition(|write| {
                 let end = write.offset + write.bytes.len() as u64;
-                write.node == node && write.offset < part.end && part.start < end
+                write.node == node && write.offset < range.end && range.start < end
             });
         self.unsynced = rest;
+
         match &mut self.faults.syncs_left {
             Some(0) => {
                 self.faults.syncs_left = None;
-                return Err(io::Error::other("the disk could not write the pages back"));
+                return Err(io::Error::other("simulated write-back failure"));
             }
             Some(left) => *left -= 1,
             None => {}
         }
+
         for write in synced {
             self.node(node).arrive(write.offset, &write.bytes);
         }

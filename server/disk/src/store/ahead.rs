@@ -15,7 +15,7 @@ const CHUNKS_MAX: usize = 4;
 const CHUNK_RECORDS: usize = 1024;
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Iterator over the records ordered by place. Ends after its first error. Dropping it waits until
+/// Iterator over the records ordered by id. Ends after its first error. Dropping it waits until
 /// the reading thread has finished its current chunk.
 pub struct ReadAhead {
     /// `None` after the last chunk or an error.
@@ -30,16 +30,17 @@ impl ReadAhead {
         let read = move || {
             loop {
                 let chunk = scan.chunk(CHUNK_RECORDS, CHUNK_BYTES);
-                let last = chunk.as_ref().map_or(true, |chunk| chunk.next.is_none());
-                if sender.send(chunk).is_err() || last {
+                let is_last = chunk.as_ref().map_or(true, |chunk| chunk.next.is_none());
+                if sender.send(chunk).is_err() || is_last {
                     return;
                 }
             }
         };
-        let reading = thread::Builder::new().name("store-ahead".into()).spawn(read).map_err(|error| {
-            Fatal(format!("cannot start a thread that reads the store: {error}; raise the limit of tasks"))
+
+        let reader = thread::Builder::new().name("store-ahead".into()).spawn(read).map_err(|error| {
+            Fatal(format!("cannot start the store's read-ahead thread: {error}; raise the thread limit"))
         })?;
-        Ok(ReadAhead { chunks: Some(chunks), current: Vec::new().into_iter(), reading: Some(reading) })
+        Ok(ReadAhead { chunks: Some(chunks), current: Vec::new().into_iter(), reading: Some(reader) })
     }
 
     /// Waits for the thread and propagates its panic.

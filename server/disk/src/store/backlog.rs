@@ -43,6 +43,7 @@ impl Backlog {
             bytes += pending.batch.weight();
             fits
         };
+
         self.batches.iter().take_while(fits).map(|pending| Arc::clone(&pending.batch)).collect()
     }
 
@@ -53,17 +54,19 @@ impl Backlog {
         }
     }
 
-    /// Returns the latest change of `place`: `None` if there is none, `Some(None)` if it was
+    /// Returns the latest change of a record: `None` if there is none, `Some(None)` if it was
     /// dropped, otherwise its record.
-    pub fn find(&self, place: Place) -> Option<Option<Bytes>> {
+    pub fn find(&self, record_id: Place) -> Option<Option<Bytes>> {
         self.batches
             .iter()
             .rev()
-            .filter(|pending| pending.span.is_some_and(|(first, last)| first <= place && place <= last))
-            .find_map(|pending| pending.batch.find(place).cloned())
+            .filter(|pending| {
+                pending.span.is_some_and(|(first, last)| first <= record_id && record_id <= last)
+            })
+            .find_map(|pending| pending.batch.find(record_id).cloned())
     }
 
-    /// Returns the batches that may change a place in `from <= place < to`, the oldest first.
+    /// Returns the batches that may change a record with `from <= id < to`, the oldest first.
     pub fn overlapping(&self, from: Place, to: Place) -> Vec<Arc<Batch>> {
         let overlaps =
             |pending: &&Pending| pending.span.is_some_and(|(first, last)| first < to && from <= last);
@@ -72,8 +75,8 @@ impl Backlog {
 
     /// Returns the latest change of every key that starts with `prefix`, in order.
     pub fn meta(&self, prefix: &[u8]) -> Vec<(Bytes, Option<Bytes>)> {
-        let said = self.batches.iter().flat_map(|pending| &pending.batch.meta);
-        last_of_each(said.filter(|(key, _)| key.starts_with(prefix)).cloned().collect())
+        let changes = self.batches.iter().flat_map(|pending| &pending.batch.meta);
+        last_of_each(changes.filter(|(key, _)| key.starts_with(prefix)).cloned().collect())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -110,18 +113,20 @@ mod tests {
         )
     }
 
-    /// Weight of a batch with one record of 40 bytes: place, record and overhead.
+    /// Weight of a batch with one record of 40 bytes: id, record and overhead.
     const WEIGHT: usize = 13 + 40 + 64;
 
     #[test]
-    fn a_portion_is_bounded_but_never_empty() {
+    fn oldest_is_bounded_but_returns_at_least_one_batch() {
         let mut backlog = Backlog::default();
         assert!(backlog.oldest(100).is_empty());
+
         for main in 1..=4 {
             backlog.push(batch(main, 40));
         }
         assert_eq!(backlog.oldest(1).len(), 1);
         assert_eq!(backlog.oldest(WEIGHT * 3).len(), 3);
+
         backlog.committed(3);
         assert_eq!((backlog.len(), backlog.bytes()), (1, WEIGHT));
         assert_eq!(backlog.find(place(3)), None);
@@ -129,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn many_tiny_batches_are_full_too() {
+    fn backlog_is_full_at_batch_count_limit() {
         let mut backlog = Backlog::default();
         while !backlog.is_full(usize::MAX) {
             backlog.push(batch(1, 0));

@@ -32,6 +32,7 @@ impl Batch {
                 Write::Meta { key, value } => meta.push((key, value)),
             }
         }
+
         Batch::sorted(records, meta, applied)
     }
 
@@ -44,6 +45,7 @@ impl Batch {
             records.extend(batch.records.iter().cloned());
             meta.extend(batch.meta.iter().cloned());
         }
+
         let applied = batches.last().map(|batch| batch.applied.clone()).unwrap_or_default();
         Batch::sorted(records, meta, applied)
     }
@@ -55,6 +57,7 @@ impl Batch {
     ) -> Batch {
         let records = last_of_each(records);
         let meta = last_of_each(meta);
+
         let length = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         let bytes = records.iter().map(|(_, value)| Place::ENCODED_LEN + length(value)).sum::<usize>()
             + meta.iter().map(|(key, value)| key.len() + length(value)).sum::<usize>()
@@ -67,21 +70,21 @@ impl Batch {
         self.bytes + (self.records.len() + self.meta.len()) * WRITE_OVERHEAD
     }
 
-    /// Returns the change of `place`: `None` if there is none, `Some(None)` if it is dropped,
+    /// Returns the change of a record: `None` if there is none, `Some(None)` if it is dropped,
     /// otherwise its record.
-    pub fn find(&self, place: Place) -> Option<&Option<Bytes>> {
-        let at = self.records.binary_search_by_key(&place, |(place, _)| *place).ok()?;
-        Some(&self.records[at].1)
+    pub fn find(&self, record_id: Place) -> Option<&Option<Bytes>> {
+        let index = self.records.binary_search_by_key(&record_id, |(record_id, _)| *record_id).ok()?;
+        Some(&self.records[index].1)
     }
 
-    /// Returns the changes with `from <= place < to`.
+    /// Returns the changes with `from <= id < to`.
     pub fn between(&self, from: Place, to: Place) -> &[(Place, Option<Bytes>)] {
-        let start = self.records.partition_point(|(place, _)| *place < from);
-        let end = self.records.partition_point(|(place, _)| *place < to);
+        let start = self.records.partition_point(|(record_id, _)| *record_id < from);
+        let end = self.records.partition_point(|(record_id, _)| *record_id < to);
         self.records.get(start..end).unwrap_or_default()
     }
 
-    /// Returns the first and last place that the batch changes.
+    /// Returns the first and last record id that the batch changes.
     pub fn span(&self) -> Option<(Place, Place)> {
         Some((self.records.first()?.0, self.records.last()?.0))
     }
@@ -133,12 +136,13 @@ mod tests {
     }
 
     /// A record that is written and dropped in one batch is dropped, whatever the order of the
-    /// places.
+    /// ids.
     #[test]
-    fn the_last_word_on_a_place_counts() {
+    fn last_write_to_a_record_wins() {
         let writes =
             vec![put(7, "seven"), put(3, "three"), Write::DropRecord { at: place(7) }, put(3, "again")];
         let batch = Batch::new(writes, Bytes::from_static(b"1"));
+
         assert_eq!(batch.find(place(7)), Some(&None));
         assert_eq!(batch.find(place(3)), Some(&Some(Bytes::from_static(b"again"))));
         assert_eq!(batch.find(place(5)), None);
@@ -146,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_keeps_the_newest_of_each_key_and_the_newest_applied() {
+    fn merge_keeps_newest_values_and_applied() {
         let key = Bytes::from_static(b"key");
         let meta = |value: Option<&'static [u8]>| Write::Meta {
             key: key.clone(),
@@ -157,6 +161,7 @@ mod tests {
             vec![put(2, "two"), Write::DropRecord { at: place(1) }, meta(None)],
             Bytes::from_static(b"2"),
         );
+
         let merged = Batch::merged(&[Arc::new(older), Arc::new(newer)]);
         assert_eq!(merged.records, vec![(place(1), None), (place(2), Some(Bytes::from_static(b"two")))]);
         assert_eq!(merged.meta, vec![(key, None)]);
@@ -164,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn between_is_half_open_and_takes_an_inverted_range_as_empty() {
+    fn between_is_half_open_and_empty_if_inverted() {
         let batch = Batch::new((1..=5).map(|main| put(main, "x")).collect(), Bytes::new());
         let mains = |from, to| {
             batch.between(place(from), place(to)).iter().map(|(at, _)| at.main).collect::<Vec<_>>()

@@ -1,7 +1,7 @@
-//! An open database on disk. Only this module, `engine`,
-//! `install`, `reclaim` and `open` know the storage library. It knows nothing of the backlog.
+//! An open fjall database on disk. Only this module, `engine`, `install`, `journal`, `reclaim` and
+//! `open` depend on fjall. It knows nothing of the backlog.
 //!
-//! Any error of the library is final for the database. It is recorded, reported once, and returned
+//! Any error of fjall is final for the database. It is recorded, reported once, and returned
 //! by all later calls.
 
 use std::io;
@@ -24,13 +24,13 @@ use super::options::{Observer, StoreEvent, StoreOptions};
 use super::read_cache::ReadCache;
 use crate::background;
 
-/// Minimum journal size that the library accepts.
+/// Minimum journal size that fjall accepts.
 const JOURNAL_BYTES_MIN: u64 = 64 << 20;
 /// Number of threads that write and merge tables. More would compete for the cores that serve
-/// clients, and the library's second thread spins while the first one merges.
+/// clients, and fjall's second thread spins while the first one merges.
 const WORKERS: usize = 1;
 /// Number of full memtables that may wait to be written as tables when a commit starts, and number
-/// of unmerged table runs. Both are below the limits at which the library itself would wait (4 and
+/// of unmerged table runs. Both are below the limits at which fjall itself would wait (4 and
 /// 20): see [`Database::make_room`].
 const SEALED_MEMTABLES_MAX: usize = 2;
 const UNMERGED_RUNS_MAX: usize = 16;
@@ -61,11 +61,14 @@ pub(super) struct Database {
 impl Database {
     /// Opens the database at `path`, creating it if absent.
     pub fn open(path: &Path, options: &StoreOptions) -> fjall::Result<Database> {
-        // The library reads the working directory even for an absolute path, and panics if there is
+        // fjall reads the working directory even for an absolute path, and panics if there is
         // none.
         std::env::current_dir().map_err(|error| {
-            io::Error::other(format!("the working directory is gone ({error}); start from one that stays"))
+            io::Error::other(format!(
+                "cannot access the working directory ({error}); start from an existing directory"
+            ))
         })?;
+
         let cut = journal::repair(path)?;
         let builder = fjall::Database::builder(path)
             .cache_size(options.cache_bytes)
@@ -73,8 +76,9 @@ impl Database {
             .worker_threads(WORKERS)
             .max_cached_files(Some(tables_open_max()));
         let database = open_behind(builder)?;
-        // Callers read only places that exist. Filters on the last level, where most records lie,
-        // would therefore never exclude anything. The library stores these options when the
+
+        // Callers read only records that exist. Filters on the last level, where most records lie,
+        // would therefore never exclude anything. fjall stores these options when the
         // database is created, so `memtable_bytes` is enforced in `make_room` instead.
         let keyspace = || {
             KeyspaceCreateOptions::default()
@@ -83,10 +87,11 @@ impl Database {
         };
         let records = database.keyspace("rev", keyspace)?;
         let meta = database.keyspace("meta", keyspace)?;
-        // The library syncs the contents of these directories, but not their own directory entries.
+        // fjall syncs the contents of these directories, but not their own directory entries.
         for keyspaces in [&records, &meta].into_iter().filter_map(|keyspace| keyspace.path().parent()) {
             sync_directory(keyspaces)?;
         }
+
         if let Some(Cut { file, kept, lost_from }) = cut {
             // Tables are written only from what the journal had synced. If they contain a batch
             // that the journal lost, a power cut was not the cause, and records may be missing
@@ -97,6 +102,7 @@ impl Database {
             journal::accept(path)?;
             (options.observer)(StoreEvent::Repaired { file, kept });
         }
+
         Ok(Database {
             records,
             meta,
@@ -111,12 +117,12 @@ impl Database {
         })
     }
 
-    /// Returns the committed record at `place`.
-    pub fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
-        self.cache.record(place, || {
-            let found = self.records.get(place.encode());
+    /// Returns the committed record with this id.
+    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+        self.cache.record(record_id, || {
+            let found = self.records.get(record_id.encode());
             let found = found.map_err(|error| self.failed("read a record", &error))?;
-            // Copied, because the library returns a slice of a block of 4 KiB, which the cache would
+            // Copied, because fjall returns a slice of a block of 4 KiB, which the cache would
             // keep alive.
             Ok(found.map(|record| Bytes::copy_from_slice(&record)))
         })
@@ -126,12 +132,14 @@ impl Database {
     pub fn commit(&self, batches: &[Arc<Batch>]) -> Result<(), Fatal> {
         self.health()?;
         self.make_room()?;
+
         let started = Instant::now();
         match batches {
             [] => return Ok(()),
             [batch] => self.commit_one(batch)?,
             _ => self.commit_one(&Batch::merged(batches))?,
         }
+
         let bytes = batches.iter().map(|batch| batch.bytes).sum();
         self.write_back(bytes);
         (self.observer)(StoreEvent::Committed { took: started.elapsed(), batches: batches.len(), bytes });
@@ -142,17 +150,16 @@ impl Database {
         let items = batch.records.len() + batch.meta.len() + 1;
         let mut writes = OwnedWriteBatch::with_capacity(self.database.clone(), items)
             .durability(Some(PersistMode::Buffer));
-        for (place, record) in &batch.records {
+
+        for (record_id, record) in &batch.records {
             match record {
-                Some(record) => writes.insert(&self.records, place.encode(), record.clone()),
-                None => writes.remove(&self.records, place.encode()),
+                Some(record) => writes.insert(&self.records, record_id.encode(), record.clone()),
+                None => writes.remove(&self.records, record_id.encode()),
             }
         }
         for (key, value) in &batch.meta {
             if key == APPLIED {
-                return Err(
-                    self.fail("write small state under the key that the store keeps for itself".into())
-                );
+                return Err(self.fail("cannot write metadata under the reserved key `applied`".into()));
             }
             match value {
                 Some(value) => writes.insert(&self.meta, key.clone(), value.clone()),
@@ -160,6 +167,7 @@ impl Database {
             }
         }
         writes.insert(&self.meta, APPLIED, batch.applied.clone());
+
         let committing = self.committing.lock();
         writes.commit().map_err(|error| self.failed("commit a batch", &error))?;
         drop(committing);
@@ -178,7 +186,8 @@ impl Database {
     }
 
     fn forget_dropped(&self, batch: &Batch) {
-        let dropped = batch.records.iter().filter(|(_, record)| record.is_none()).map(|(place, _)| place);
+        let dropped =
+            batch.records.iter().filter(|(_, record)| record.is_none()).map(|(record_id, _)| record_id);
         let mut dropped = dropped.peekable();
         if dropped.peek().is_some() {
             self.cache.forget(dropped);
@@ -186,7 +195,7 @@ impl Database {
     }
 
     /// Bounds the memory of the next commit: starts to write a full memtable as a table, and waits
-    /// while the database is behind with that. The library does both too, but only when its own
+    /// while the database is behind with that. fjall does both too, but only when its own
     /// thread gets to it. It also never checks whether that thread is alive, so after a full disk
     /// it would wait forever.
     fn make_room(&self) -> Result<(), Fatal> {
@@ -204,17 +213,18 @@ impl Database {
         if polls > 0 {
             (self.observer)(StoreEvent::Stalled { took: started.elapsed() });
         }
+
         let is_full = |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() >= self.memtable_bytes;
         let full: Vec<&Keyspace> = [&self.records, &self.meta].into_iter().filter(is_full).collect();
         if full.is_empty() {
             return Ok(());
         }
-        self.close_memtables(&full).map_err(|error| self.failed("begin a table", &error))
+        self.close_memtables(&full).map_err(|error| self.failed("start a memtable flush", &error))
     }
 
     /// Closes the memtables of these keyspaces, so that they are soon written as tables. Syncs the
     /// journal first: if a table held data that the journal can still lose, a power cut would leave
-    /// one keyspace ahead of the other. The library syncs too, but then writes all memtables that
+    /// one keyspace ahead of the other. fjall syncs too, but then writes all memtables that
     /// were closed in the meantime.
     fn close_memtables(&self, keyspaces: &[&Keyspace]) -> fjall::Result<()> {
         let _committing = self.committing.lock();
@@ -223,6 +233,7 @@ impl Database {
         if !self.is_writing_tables() {
             journal::note_synced(self.directory.path(), newest);
         }
+
         for keyspace in keyspaces {
             keyspace.rotate_memtable()?;
         }
@@ -244,13 +255,15 @@ impl Database {
         // Every batch writes to `meta`, and no commit runs at the same time.
         let newest = self.meta.tree.get_highest_seqno();
         self.database.persist(PersistMode::SyncAll).map_err(|error| self.failed("sync", &error))?;
-        // The kernel reports a failed sync only once. If the library's thread received that error,
+
+        // The kernel reports a failed sync only once. If fjall's thread received that error,
         // it stops and its memtables remain. The sync above then reported success although pages
         // are lost.
         while self.is_writing_tables() {
             self.database.persist(PersistMode::Buffer).map_err(|error| self.failed("sync", &error))?;
             thread::sleep(TABLES_POLL);
         }
+
         journal::note_synced(self.directory.path(), newest);
         (self.observer)(StoreEvent::Synced { took: started.elapsed() });
         Ok(())
@@ -269,7 +282,7 @@ impl Database {
     }
 
     /// Closes all memtables, so that they are soon written as tables. Closing a memtable is also
-    /// when the library determines which data no snapshot needs any more. The memtable of `meta` is
+    /// when fjall determines which data no snapshot needs any more. The memtable of `meta` is
     /// therefore included: it always contains data.
     pub fn begin_tables(&self) -> fjall::Result<()> {
         self.close_memtables(&[&self.records, &self.meta])
@@ -280,7 +293,7 @@ impl Database {
     }
 
     /// Merges all tables of records into the last level, which removes dropped records. Blocks for
-    /// about a second per 300 MB. The library's thread writes no other tables meanwhile.
+    /// about a second per 300 MB. fjall's thread writes no other tables meanwhile.
     pub fn merge_tables(&self) -> fjall::Result<()> {
         self.records.major_compact()
     }
@@ -308,16 +321,17 @@ impl Database {
         &self.directory
     }
 
-    /// Records the library's error, and reports it if it is the first.
+    /// Records fjall's error, and reports it if it is the first.
     pub fn failed(&self, attempt: &str, error: &fjall::Error) -> Fatal {
-        self.fail(format!("{attempt}: {error}"))
+        self.fail(format!("cannot {attempt}: {error}"))
     }
 
-    pub fn fail(&self, what: String) -> Fatal {
+    pub fn fail(&self, reason: String) -> Fatal {
         let path = self.directory.path().display();
         let fatal = Fatal(format!(
-            "store {path}: {what}; check the disk and its free space, then restart the server"
+            "store {path}: {reason}; check the disk and its free space, then restart the server"
         ));
+
         if self.fatal.set(fatal.clone()).is_ok() {
             (self.observer)(StoreEvent::Broken(fatal.clone()));
         }
@@ -325,15 +339,15 @@ impl Database {
     }
 }
 
-/// Returns the number of tables that the library may keep open between reads: an eighth of this
-/// process's file limit, which leaves room for the log and for connections. The library's default
+/// Returns the number of tables that fjall may keep open between reads: an eighth of this
+/// process's file limit, which leaves room for the log and for connections. fjall's default
 /// is 900, and the limit is often 1024.
 fn tables_open_max() -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 8).unwrap_or(usize::MAX).clamp(32, 900)
 }
 
-/// Opens the database on a low-priority thread. The library's own threads inherit the priority.
+/// Opens the database on a low-priority thread. fjall's own threads inherit the priority.
 fn open_behind(builder: fjall::DatabaseBuilder<fjall::Database>) -> fjall::Result<fjall::Database> {
     let opening = background::start("store-open", move || builder.open())?;
     opening.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -349,7 +363,7 @@ pub(super) struct DatabaseView {
 
 impl DatabaseView {
     pub fn records(&self, from: Place, to: Place) -> fjall::Iter {
-        // An inverted range counts as empty. It must not reach the library, which checks for it.
+        // An inverted range counts as empty. It must not reach fjall, which checks for it.
         self.snapshot.range(&self.records, from.encode()..to.max(from).encode())
     }
 

@@ -38,6 +38,7 @@ impl Directory {
         // Needed even if the directory existed: the process that created it may have died before
         // this sync.
         sync_parent(path)?;
+
         let lock = lock(path)?;
         Ok(Directory { path: path.into(), _lock: lock })
     }
@@ -53,15 +54,18 @@ impl Directory {
         let databases = self.databases()?;
         match &current {
             Some(name) if !databases.contains(name) => {
-                return Err(self.damaged(format!("{CURRENT} names {name}, which is missing")));
+                return Err(self.damaged(format!("{CURRENT} refers to {name}, which is missing")));
             }
             None => {
                 if let Some(name) = databases.iter().find(|name| !self.unfinished(name).exists()) {
-                    return Err(self.damaged(format!("{CURRENT} is missing although there is {name}")));
+                    return Err(
+                        self.damaged(format!("{CURRENT} is missing although the database {name} exists"))
+                    );
                 }
             }
             Some(_) => {}
         }
+
         // CURRENT may have been replaced by a process whose sync failed. It must not revert to a
         // database that is removed here.
         sync_directory(&self.path).map_err(io_error("sync", &self.path))?;
@@ -72,6 +76,7 @@ impl Directory {
             self.remove_file(&self.unfinished(name))?;
         }
         self.remove_file(&self.path.join(CURRENT_NEXT))?;
+
         Ok(current.map(|name| self.path.join(name)))
     }
 
@@ -99,6 +104,7 @@ impl Directory {
         file.write_all(name)?;
         file.write_all(b"\n")?;
         file.sync_all()?;
+
         fs::rename(&next, self.path.join(CURRENT))?;
         sync_directory(&self.path)
     }
@@ -117,9 +123,10 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
             Err(error) => return Err(io_error("read", &path)(error)),
         };
+
         match text.strip_suffix('\n').filter(|name| database_number(name).is_some()) {
             Some(name) => Ok(Some(name.into())),
-            None => Err(self.damaged(format!("{CURRENT} does not name a database"))),
+            None => Err(self.damaged(format!("{CURRENT} does not contain a database name"))),
         }
     }
 
@@ -195,19 +202,21 @@ impl Drop for DatabaseDirectory {
 /// Moves the directory to `<dir>.aside`. Replaces an earlier one, so that a replica that fails
 /// repeatedly does not fill its disk.
 pub(super) fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
-    let held = lock(dir)?;
+    let guard = lock(dir)?;
     let mut name = dir.file_name().unwrap_or_default().to_owned();
     name.push(".aside");
     let aside = dir.with_file_name(name);
+
     match fs::remove_dir_all(&aside) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(io_error("remove", &aside)(error));
         }
         _ => {}
     }
+
     fs::rename(dir, &aside).map_err(io_error("move aside", dir))?;
     sync_parent(&aside)?;
-    drop(held);
+    drop(guard);
     Ok(aside)
 }
 
@@ -219,6 +228,7 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
         .write(true)
         .open(&path)
         .map_err(io_error("open", &path))?;
+
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => Err(OpenError::Locked { path: dir.into() }),

@@ -17,11 +17,11 @@ pub(super) enum Engine {
 }
 
 impl Engine {
-    /// Returns the committed record at `place`.
-    pub fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
+    /// Returns the committed record with this id.
+    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
         match self {
-            Engine::Database(database) => database.record(place),
-            Engine::Memory(memory) => memory.record(place),
+            Engine::Database(database) => database.record(record_id),
+            Engine::Memory(memory) => memory.record(record_id),
         }
     }
 
@@ -51,7 +51,7 @@ impl Engine {
     pub fn applied_in(&self, view: &View) -> Result<Option<Bytes>, Fatal> {
         match view {
             View::Database(view) => {
-                view.applied().map_err(|error| self.failed("read what is applied", &error))
+                view.applied().map_err(|error| self.failed("read the applied position", &error))
             }
             View::Memory(tables) => Ok(tables.applied()),
         }
@@ -82,15 +82,15 @@ impl Engine {
         }
     }
 
-    /// Records and reports the library's failure once.
+    /// Records and reports fjall's failure once.
     pub fn failed(&self, attempt: &str, error: &fjall::Error) -> Fatal {
-        self.fail(format!("{attempt}: {error}"))
+        self.fail(format!("cannot {attempt}: {error}"))
     }
 
-    pub fn fail(&self, what: String) -> Fatal {
+    pub fn fail(&self, reason: String) -> Fatal {
         match self {
-            Engine::Database(database) => database.fail(what),
-            Engine::Memory(_) => Fatal(format!("store in memory: {what}")),
+            Engine::Database(database) => database.fail(reason),
+            Engine::Memory(_) => Fatal(format!("in-memory store: {reason}")),
         }
     }
 }
@@ -103,7 +103,7 @@ pub(super) enum View {
 }
 
 impl View {
-    /// Returns the records with their encoded places.
+    /// Returns the records with their encoded ids.
     pub fn records(&self, from: Place, to: Place) -> Iter {
         match self {
             View::Database(view) => Iter::Database(view.records(from, to)),

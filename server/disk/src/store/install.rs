@@ -8,7 +8,7 @@
 //!             handles use the new database, the backlog is dropped, the old database is deleted after its last reader
 //! ```
 //!
-//! Filling has its own thread, because the library writes tables while their records arrive,
+//! Filling has its own thread, because fjall writes tables while their records arrive,
 //! borrowing the database, and because the network then need not wait for the disk.
 
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ use super::shared::{Location, Shared};
 use super::thread::StoreThread;
 use crate::background;
 
-/// Size of the portions passed to the thread, and how many may wait.
+/// Size of the chunks passed to the thread, and how many may wait.
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNKS_MAX: usize = 4;
 
@@ -63,11 +63,14 @@ impl Installer {
     pub(super) fn begin(thread: Arc<StoreThread>) -> Result<Installer, InstallError> {
         let shared = thread.shared();
         if std::mem::replace(&mut shared.state.lock().installing, true) {
-            return Err(InstallError("begin an install: another one is under way; wait for its end".into()));
+            return Err(InstallError(
+                "cannot install a snapshot: another install is in progress; wait for it to finish".into(),
+            ));
         }
-        let filling = Filling::Memory(Tables::default());
+
+        let target = Filling::Memory(Tables::default());
         let mut installer =
-            Installer { thread: Arc::clone(&thread), filling, last_place: None, last_key: None };
+            Installer { thread: Arc::clone(&thread), filling: target, last_place: None, last_key: None };
         if let (Location::Directory(directory), Engine::Database(live)) = (&shared.home, &*shared.engine()) {
             installer.filling =
                 Filling::Database(Filler::start(directory.next(live.directory().path()), shared)?);
@@ -78,19 +81,20 @@ impl Installer {
     /// Adds a record.
     ///
     /// # Errors
-    /// `place` is not greater than the previous one, or the disk failed.
-    pub fn record(&mut self, place: Place, bytes: Bytes) -> Result<(), InstallError> {
-        if self.last_place.is_some_and(|last| place <= last) {
-            return Err(out_of_order("record", format!("{place:?}")));
+    /// `record_id` is not greater than the previous one, or the disk failed.
+    pub fn record(&mut self, record_id: Place, bytes: Bytes) -> Result<(), InstallError> {
+        if self.last_place.is_some_and(|last| record_id <= last) {
+            return Err(out_of_order("record", format!("{record_id:?}")));
         }
-        self.last_place = Some(place);
+        self.last_place = Some(record_id);
+
         match &mut self.filling {
-            Filling::Database(filler) => {
+            Filling::Database(ingester) => {
                 let length = bytes.len();
-                filler.push(Item::Record(place, bytes), length)
+                ingester.push(Item::Record(record_id, bytes), length)
             }
             Filling::Memory(tables) => {
-                tables.put_record(place, bytes);
+                tables.put_record(record_id, bytes);
                 Ok(())
             }
         }
@@ -102,13 +106,14 @@ impl Installer {
     /// `key` is not greater than the previous one or is reserved, or the disk failed.
     pub fn meta(&mut self, key: Bytes, value: Bytes) -> Result<(), InstallError> {
         if key.as_ref() == APPLIED || self.last_key.as_ref().is_some_and(|last| key <= *last) {
-            return Err(out_of_order("small state", format!("{key:?}")));
+            return Err(out_of_order("metadata key", format!("{key:?}")));
         }
         self.last_key = Some(key.clone());
+
         match &mut self.filling {
-            Filling::Database(filler) => {
+            Filling::Database(ingester) => {
                 let length = key.len() + value.len();
-                filler.push(Item::Meta(key, value), length)
+                ingester.push(Item::Meta(key, value), length)
             }
             Filling::Memory(tables) => {
                 tables.put_meta(key, value);
@@ -123,7 +128,7 @@ impl Installer {
     /// The disk failed.
     pub fn seal(mut self, applied: Bytes) -> Result<Sealed, InstallError> {
         let database = match &mut self.filling {
-            Filling::Database(filler) => Some(Arc::new(Engine::Database(filler.seal(applied.clone())?))),
+            Filling::Database(ingester) => Some(Arc::new(Engine::Database(ingester.seal(applied.clone())?))),
             Filling::Memory(_) => None,
         };
         Ok(Sealed { database, installer: self, applied })
@@ -146,10 +151,10 @@ impl Sealed {
         let shared = Arc::clone(self.installer.thread.shared());
         let old = shared.engine();
         let engine = match (&mut self.installer.filling, self.database.take(), &*old) {
-            (Filling::Database(filler), Some(engine), Engine::Database(_)) => {
+            (Filling::Database(ingester), Some(engine), Engine::Database(_)) => {
                 // The next start may already find the new database, so it must not be deleted any
                 // more.
-                filler.finished = true;
+                ingester.finished = true;
                 engine
             }
             (Filling::Memory(tables), None, Engine::Memory(memory)) => {
@@ -157,13 +162,19 @@ impl Sealed {
                 let replaced = memory.replace(std::mem::take(tables));
                 Arc::new(Engine::Memory(replaced.map_err(|Fatal(text)| InstallError(text))?))
             }
-            _ => return Err(InstallError("finish an install: it was begun on another store".into())),
+            _ => {
+                return Err(InstallError("cannot finish the install: it was started on another store".into()));
+            }
         };
+
         if let (Location::Directory(directory), Engine::Database(database)) = (&shared.home, &*engine)
             && let Err(error) = directory.switch(database.directory().path())
         {
-            return Err(InstallError(old.fail(format!("switch to the installed database: {error}")).0));
+            return Err(InstallError(
+                old.fail(format!("cannot switch to the installed database: {error}")).0,
+            ));
         }
+
         take_over(&shared, engine, self.applied.clone());
         if let Engine::Database(database) = &*old {
             database.directory().doom();
@@ -174,7 +185,7 @@ impl Sealed {
 
 impl Drop for Installer {
     fn drop(&mut self) {
-        // Clean up first: the next installation uses the same place.
+        // Clean up first: the next installation uses the same path.
         self.filling = Filling::Memory(Tables::default());
         self.thread.shared().state.lock().installing = false;
     }
@@ -213,8 +224,9 @@ impl Filler {
             fill(Database::open(&database, &options).map_err(failed("create the database"))?, &receiver)
         })
         .map_err(|error| {
-            InstallError(format!("start the thread of an install: {error}; free memory and try again"))
+            InstallError(format!("cannot start the install thread: {error}; free memory and retry"))
         })?;
+
         let sender = Some(sender);
         let thread = Some(thread);
         Ok(Filler { path, chunk: Vec::new(), chunk_bytes: 0, sender, thread, finished: false })
@@ -231,8 +243,9 @@ impl Filler {
         self.flush()?;
         self.send(Portion::End { applied })?;
         self.sender = None;
+
         let Some(database) = self.join()? else {
-            return Err(InstallError("finish an install: its thread gave up; begin it again".into()));
+            return Err(InstallError("the install thread exited early; retry the install".into()));
         };
         Ok(database)
     }
@@ -243,21 +256,22 @@ impl Filler {
         self.send(Portion::Items(chunk))
     }
 
-    fn send(&mut self, portion: Portion) -> Result<(), InstallError> {
-        if self.sender.as_ref().is_some_and(|sender| sender.send(portion).is_ok()) {
+    fn send(&mut self, message: Portion) -> Result<(), InstallError> {
+        if self.sender.as_ref().is_some_and(|sender| sender.send(message).is_ok()) {
             return Ok(());
         }
+
         // The thread has ended early and knows the reason.
         self.sender = None;
         self.join()?;
-        Err(InstallError("go on with an install: it has failed before; begin it again".into()))
+        Err(InstallError("the install has already failed; start a new one".into()))
     }
 
     fn join(&mut self) -> Result<Option<Database>, InstallError> {
         let Some(thread) = self.thread.take() else { return Ok(None) };
         thread
             .join()
-            .unwrap_or_else(|_| Err(InstallError("fill a database: the thread panicked; begin again".into())))
+            .unwrap_or_else(|_| Err(InstallError("the install thread panicked; retry the install".into())))
     }
 }
 
@@ -281,33 +295,37 @@ fn take_over(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     state.committed = state.written;
     state.applied = Some(applied.clone());
     state.applied_committed = Some(applied);
+
     shared.tell_progress(&mut state);
     shared.hurry(&mut state);
+
+    // Free the old engine and backlog outside the lock.
     drop(state);
     drop((old, dropped));
 }
 
 /// Writes the records as sorted tables, bypassing journal and memory. Returns `None` if the sender
 /// gave up.
-fn fill(database: Database, portions: &Receiver<Portion>) -> Result<Option<Database>, InstallError> {
+fn fill(database: Database, messages: &Receiver<Portion>) -> Result<Option<Database>, InstallError> {
     let (records, meta) = database.keyspaces();
-    let mut record_tables = records.start_ingestion().map_err(failed("begin the tables of records"))?;
-    let mut meta_tables = meta.start_ingestion().map_err(failed("begin the tables of small state"))?;
+    let mut record_tables = records.start_ingestion().map_err(failed("create the record tables"))?;
+    let mut meta_tables = meta.start_ingestion().map_err(failed("create the metadata tables"))?;
+
     loop {
-        match portions.recv() {
+        match messages.recv() {
             Err(_) => return Ok(None),
             Ok(Portion::Items(items)) => {
                 for item in items {
                     match item {
-                        Item::Record(place, bytes) => record_tables.write(place.encode(), bytes),
+                        Item::Record(record_id, bytes) => record_tables.write(record_id.encode(), bytes),
                         Item::Meta(key, value) => meta_tables.write(key, value),
                     }
                     .map_err(failed("write a table"))?;
                 }
             }
             Ok(Portion::End { applied }) => {
-                record_tables.finish().map_err(failed("finish the tables of records"))?;
-                meta_tables.finish().map_err(failed("finish the tables of small state"))?;
+                record_tables.finish().map_err(failed("finish the record tables"))?;
+                meta_tables.finish().map_err(failed("finish the metadata tables"))?;
                 database.seal(applied).map_err(|Fatal(text)| InstallError(text))?;
                 return Ok(Some(database));
             }
@@ -317,12 +335,12 @@ fn fill(database: Database, portions: &Receiver<Portion>) -> Result<Option<Datab
 
 fn failed(attempt: &'static str) -> impl Fn(fjall::Error) -> InstallError {
     move |error| {
-        InstallError(format!("install a snapshot: {attempt}: {error}; check the disk and its free space"))
+        InstallError(format!(
+            "snapshot install failed: cannot {attempt}: {error}; check the disk and its free space"
+        ))
     }
 }
 
-fn out_of_order(what: &str, which: String) -> InstallError {
-    InstallError(format!(
-        "install a snapshot: {what} {which} does not follow the one before; fetch the snapshot again"
-    ))
+fn out_of_order(kind: &str, key: String) -> InstallError {
+    InstallError(format!("snapshot install failed: {kind} {key} is out of order; fetch the snapshot again"))
 }

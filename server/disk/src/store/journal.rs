@@ -1,8 +1,28 @@
-//! Repairs the database's journal before the library reads it.
+//! Repairs the database's journal before fjall reads it.
 //!
-//! The library appends batches to its journal and syncs them later. A power cut can lose any page
-//! written since the last sync, even one in the middle of a batch whose end was written. The
-//! library refuses such a journal. This module truncates it after the last batch up to which all
+//! # Dependency on fjall's private format
+//!
+//! **This module parses and truncates a file whose format is private to fjall** and may change in
+//! any release. A batch that it cannot parse counts as torn and is cut off. `Cargo.toml` therefore
+//! pins fjall to one exact version. Before upgrading, check in fjall's `src/journal/` that:
+//!
+//! - tags, field sizes, byte order, checksum and trailer still match the layout below, and there is
+//!   no new kind of item;
+//! - journals are still the files `<number>.jnl` in the database directory, with the highest number
+//!   active, no file header, and zeros in unused space;
+//! - a journal is still synced before the next one starts, and batches have rising sequence
+//!   numbers;
+//! - recovery still accepts a journal that ends after a batch, and ignores our files `cut`,
+//!   `cut.new` and `synced`.
+//!
+//! Then run the tests in `tests/store/crash.rs` and `tests/store/damage.rs`, and open a data
+//! directory that the previous release left after `kill -9`.
+//!
+//! # Repair
+//!
+//! fjall appends batches to its journal and syncs them later. A power cut can lose any page
+//! written since the last sync, even one in the middle of a batch whose end was written.
+//! fjall refuses such a journal. This module truncates it after the last batch up to which all
 //! batches are complete. What remains contains everything that was ever synced, and the log is
 //! applied again from there.
 //!
@@ -12,7 +32,7 @@
 //! skipped. This file is written after each successful sync. If a power cut loses it or restores an
 //! older version, more batches are written again, which does no harm.
 //!
-//! Only the newest journal needs this. The library syncs a journal before it starts the next one.
+//! Only the newest journal needs this. fjall syncs a journal before it starts the next one.
 //!
 //! Only the open database can tell whether a power cut caused the loss, as its tables show what had
 //! been synced. Until then a file `cut` beside the journal stores the lowest sequence number that
@@ -83,6 +103,8 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let file = File::options().read(true).write(true).open(&path)?;
     let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, &file), batch: Vec::new() };
     let synced = read_number(&dir.join(SYNCED))?;
+
+    // Find the end of the complete batches, and rewrite those that may not be durable.
     let mut kept = 0;
     let mut last = None;
     while let Some(seqno) = batches.next()? {
@@ -92,6 +114,8 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
         kept += batches.batch.len() as u64;
         last = Some(seqno);
     }
+
+    // Anything but zeros after them is a torn batch. Record the loss before truncating.
     let mut lost_from = read_number(&dir.join(MARK))?;
     let mut torn = lost_from.is_some();
     if !is_zero(&file, kept)? {
@@ -104,6 +128,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
             write_mark(dir, lost)?;
         }
     }
+
     file.set_len(kept)?;
     file.sync_all()?;
     sync_directory(dir)?;
@@ -129,11 +154,12 @@ fn read_number(path: &Path) -> io::Result<Option<u64>> {
 }
 
 fn write_mark(dir: &Path, lost_from: u64) -> io::Result<()> {
-    let unfinished = dir.join("cut.new");
-    let mut file = File::create(&unfinished)?;
+    let temporary = dir.join("cut.new");
+    let mut file = File::create(&temporary)?;
     file.write_all(&lost_from.to_le_bytes())?;
     file.sync_all()?;
-    std::fs::rename(unfinished, dir.join(MARK))?;
+
+    std::fs::rename(temporary, dir.join(MARK))?;
     sync_directory(dir)
 }
 
@@ -143,6 +169,7 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
+
     let mut newest = None;
     for entry in entries {
         let path = entry?.path();
@@ -168,36 +195,40 @@ impl Batches<'_> {
         if !self.take(START_BYTES)? || self.batch[0] != START {
             return Ok(None);
         }
+
         for _ in 0..u32_at(&self.batch, 1) {
             if !self.item()? {
                 return Ok(None);
             }
         }
+
         let end = self.batch.len();
         if !self.take(1 + CHECKSUM_BYTES + TRAILER.len())? {
             return Ok(None);
         }
+
         let items = &self.batch[START_BYTES..end];
         let trailer = &self.batch[end..];
-        let whole = trailer[0] == END
+        let is_complete = trailer[0] == END
             && trailer[1 + CHECKSUM_BYTES..] == *TRAILER
             && u64_at(trailer, 1) == xxhash_rust::xxh3::xxh3_64(items);
-        Ok(self.seqno().filter(|_| whole))
+        Ok(self.seqno().filter(|_| is_complete))
     }
 
     /// Reads an item. Returns false if there is none.
     fn item(&mut self) -> io::Result<bool> {
-        let at = self.batch.len();
+        let offset = self.batch.len();
         if !self.take(1)? {
             return Ok(false);
         }
-        match self.batch[at] {
+
+        match self.batch[offset] {
             CLEAR => self.take(CLEAR_BYTES - 1),
             ITEM => {
                 if !self.take(ITEM_BYTES - 1)? {
                     return Ok(false);
                 }
-                let header = &self.batch[at..];
+                let header = &self.batch[offset..];
                 let key = usize::from(u16::from_le_bytes([header[11], header[12]]));
                 let stored = u32_at(header, 17) as usize;
                 self.take(key + stored)
@@ -217,12 +248,12 @@ impl Batches<'_> {
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    bytes[at..at + 4].iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    bytes[offset..offset + 4].iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    bytes[at..at + 8].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    bytes[offset..offset + 8].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 /// Returns true if the file holds only zeros from `offset` on, as preallocated space does.
@@ -230,6 +261,7 @@ fn is_zero(mut file: &File, offset: u64) -> io::Result<bool> {
     let zeros = vec![0; BUFFER_BYTES];
     let mut chunk = vec![0; BUFFER_BYTES];
     file.seek(SeekFrom::Start(offset))?;
+
     loop {
         match file.read(&mut chunk)? {
             0 => return Ok(true),

@@ -55,8 +55,8 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    pub fn put_record(&mut self, place: Place, record: Bytes) {
-        self.records.insert(place, record);
+    pub fn put_record(&mut self, record_id: Place, record: Bytes) {
+        self.records.insert(record_id, record);
     }
 
     pub fn put_meta(&mut self, key: Bytes, value: Bytes) {
@@ -71,10 +71,12 @@ impl Tables {
         self.meta.get(APPLIED).cloned()
     }
 
-    /// Returns the records in `from <= place < to`, with their encoded places.
+    /// Returns the records in `from <= id < to`, with their encoded ids.
     pub fn records(&self, from: Place, to: Place) -> Vec<(Bytes, Bytes)> {
         let between = self.records.range(from..to.max(from));
-        between.map(|(place, record)| (Bytes::copy_from_slice(&place.encode()), record.clone())).collect()
+        between
+            .map(|(record_id, record)| (Bytes::copy_from_slice(&record_id.encode()), record.clone()))
+            .collect()
     }
 
     pub fn meta(&self, prefix: &[u8]) -> Vec<(Bytes, Bytes)> {
@@ -84,18 +86,20 @@ impl Tables {
     }
 
     fn take(&mut self, batch: &Batch) {
-        for (place, record) in &batch.records {
+        for (record_id, record) in &batch.records {
             match record {
-                Some(record) => self.records.insert(*place, record.clone()),
-                None => self.records.remove(place),
+                Some(record) => self.records.insert(*record_id, record.clone()),
+                None => self.records.remove(record_id),
             };
         }
+
         for (key, value) in &batch.meta {
             match value {
                 Some(value) => self.meta.insert(key.clone(), value.clone()),
                 None => self.meta.remove(key),
             };
         }
+
         self.put_applied(batch.applied.clone());
     }
 }
@@ -108,26 +112,29 @@ pub(super) struct InMemory {
 
 impl InMemory {
     pub fn open(memory: &Memory) -> InMemory {
-        let life = memory.medium.lock().life;
-        InMemory { memory: memory.clone(), life }
+        let generation = memory.medium.lock().life;
+        InMemory { memory: memory.clone(), life: generation }
     }
 
-    pub fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
-        self.with(|medium| medium.seen.records.get(&place).cloned())
+    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+        self.with(|medium| medium.seen.records.get(&record_id).cloned())
     }
 
     pub fn commit(&self, batches: &[Arc<Batch>]) -> Result<(), Fatal> {
         self.with(|medium| {
-            let seen = Arc::make_mut(&mut medium.seen);
-            batches.iter().for_each(|batch| seen.take(batch));
+            let committed = Arc::make_mut(&mut medium.seen);
+            for batch in batches {
+                committed.take(batch);
+            }
             medium.unsynced.extend_from_slice(batches);
         })
     }
 
     pub fn persist(&self) -> Result<(), Fatal> {
         self.with(|medium| {
-            let unsynced = std::mem::take(&mut medium.unsynced);
-            unsynced.iter().for_each(|batch| medium.synced.take(batch));
+            for batch in std::mem::take(&mut medium.unsynced) {
+                medium.synced.take(&batch);
+            }
         })
     }
 
@@ -152,9 +159,7 @@ impl InMemory {
     fn with<T>(&self, call: impl FnOnce(&mut Medium) -> T) -> Result<T, Fatal> {
         let mut medium = self.memory.medium.lock();
         if medium.life != self.life {
-            return Err(Fatal(
-                "store in memory: the power was cut since it was opened; open it again".into(),
-            ));
+            return Err(Fatal("in-memory store: a simulated power cut closed it; open it again".into()));
         }
         Ok(call(&mut medium))
     }

@@ -19,6 +19,7 @@ pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenErro
         Some(path) => path.clone(),
         None => directory.first()?,
     };
+
     let database = Database::open(&path, &options).map_err(|error| classify(&path, error))?;
     if live.is_none() {
         directory.switch(&path).map_err(|error| OpenError::Io {
@@ -28,6 +29,7 @@ pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenErro
         })?;
         directory.finished(&path)?;
     }
+
     let engine = Engine::Database(database);
     let applied =
         engine.applied().map_err(|fatal| OpenError::Rebuildable { path: path.clone(), cause: fatal.0 })?;
@@ -40,7 +42,7 @@ pub(super) fn in_memory(memory: &Memory, options: StoreOptions) -> Shared {
     Shared::new(Location::Memory, Arc::new(Engine::Memory(tables)), applied, options)
 }
 
-/// Classifies the library's errors by what the operator can do. Files that are missing, truncated
+/// Classifies fjall's errors by what the operator can do. Files that are missing, truncated
 /// or unexpected count as damage, not as I/O errors.
 pub(super) fn classify(path: &Path, error: fjall::Error) -> OpenError {
     let path = path.to_owned();

@@ -15,14 +15,14 @@ pub struct StoreOptions {
     /// Default 32 MiB.
     pub cache_bytes: u64,
     /// Size at which a memtable is written as a table, in bytes. Up to three memtables exist if
-    /// tables cannot be written fast enough. They take about twice as much memory. Default 3 MiB: with
-    /// 8 MiB, writes wait longer for a table and cost as much.
+    /// tables cannot be written fast enough. They take about twice as much memory. Default 3 MiB:
+    /// with 8 MiB, writes wait longer for a table and cost as much.
     pub memtable_bytes: u64,
     /// Total size of the journal files at which the database starts to empty them, in bytes. Bounds
     /// the time to open the store. The minimum and default is 64 MiB.
     pub journal_bytes_max: u64,
-    /// Size in memory of uncommitted writes at which [`room`](super::Store::room) makes the writer wait. Default
-    /// 32 MiB.
+    /// Size in memory of uncommitted writes at which [`room`](super::Store::room) makes the writer
+    /// wait. Default 32 MiB.
     pub pending_bytes_max: usize,
     /// Size of the cache for records that were read individually, in bytes. Default 32 MiB.
     pub read_cache_bytes: u64,
@@ -42,7 +42,8 @@ pub enum StoreEvent {
     Synced { took: Duration },
     /// A commit had to wait because the database was behind in writing tables.
     Stalled { took: Duration },
-    /// The space of dropped records was reclaimed. Sizes are those of [`size_on_disk`](super::Store::size_on_disk).
+    /// The space of dropped records was reclaimed. Sizes are those of
+    /// [`size_on_disk`](super::Store::size_on_disk).
     Reclaimed { took: Duration, before: u64, after: u64 },
     /// Reclaiming space failed. Nothing else is affected.
     ReclaimFailed(String),

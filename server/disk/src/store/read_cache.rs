@@ -1,5 +1,5 @@
-//! The cache of records that were read. Only records that are read again soon use it. Replacing most
-//! of it whenever somebody reads a large part of the store would cost more than the reading itself.
+//! The cache of records that were read. Only records that are read again soon use it. Replacing
+//! most of it on every read of a large part of the store would cost more than the reading itself.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -8,14 +8,14 @@ use tenure_state::Place;
 
 /// Memory used per entry besides the record: key, counters, queue nodes, allocator.
 const ENTRY_BYTES: usize = 200;
-/// Number of places that are remembered as read once, as a power of two.
+/// Number of records that are remembered as read once, as a power of two.
 const MARKS_BITS: u32 = 16;
 
 /// Filled by reads only. Written records are seldom read from the database, so filling the cache on
 /// writes would not pay off.
 pub(super) struct ReadCache {
     records: moka::sync::Cache<Place, Bytes>,
-    /// Marks of the places that were read last, each in the slot that follows from its hash.
+    /// Marks of the records that were read last, each in the slot that follows from its hash.
     marks: Box<[AtomicU32]>,
     /// Number of times that records were dropped, for [`ReadCache::record`].
     drops: AtomicU64,
@@ -31,35 +31,38 @@ impl ReadCache {
         }
     }
 
-    /// Returns the record at `place`, which `read` looks up if it is not in the cache.
+    /// Returns the record with this id, which `read` looks up if it is not in the cache.
     ///
     /// A read that races with a drop must not leave the record in the cache. A drop increments the
     /// counter and then invalidates the cache entry. A read loads the counter, fills the cache, and
     /// checks the counter again. One of the two always removes the entry.
     pub fn record<E>(
         &self,
-        place: Place,
+        record_id: Place,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        if !self.is_read_again(place) {
+        if !self.is_read_again(record_id) {
             return read();
         }
-        if let Some(record) = self.records.get(&place) {
+        if let Some(record) = self.records.get(&record_id) {
             return Ok(Some(record));
         }
+
         let drops = self.drops.load(Ordering::SeqCst);
         let Some(record) = read()? else { return Ok(None) };
-        self.records.insert(place, record.clone());
+        self.records.insert(record_id, record.clone());
         if self.drops.load(Ordering::SeqCst) != drops {
-            self.records.invalidate(&place);
+            self.records.invalidate(&record_id);
         }
         Ok(Some(record))
     }
 
     /// Removes records that are dropped from the database.
-    pub fn forget<'a>(&self, places: impl Iterator<Item = &'a Place>) {
+    pub fn forget<'a>(&self, record_ids: impl Iterator<Item = &'a Place>) {
         self.drops.fetch_add(1, Ordering::SeqCst);
-        places.for_each(|place| self.records.invalidate(place));
+        for record_id in record_ids {
+            self.records.invalidate(record_id);
+        }
     }
 
     /// Returns the size of all records and entries.
@@ -67,10 +70,10 @@ impl ReadCache {
         self.records.weighted_size()
     }
 
-    /// Marks a place as read. Returns whether it was marked before and has not been replaced by
+    /// Marks a record as read. Returns whether it was marked before and has not been rerecordd by
     /// another one since.
-    fn is_read_again(&self, place: Place) -> bool {
-        let number = place.main.cast_unsigned().rotate_left(20) ^ u64::from(place.sub);
+    fn is_read_again(&self, record_id: Place) -> bool {
+        let number = record_id.main.cast_unsigned().rotate_left(20) ^ u64::from(record_id.sub);
         // Fibonacci hashing: neighbours get slots far apart.
         let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let slot = hash >> (64 - MARKS_BITS);
@@ -84,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_that_are_read_once_are_not_kept() {
+    fn records_read_once_are_not_cached() {
         let cache = ReadCache::new(1 << 20);
         // Returns whether the record at this revision had to be looked up.
         let is_looked_up = |main: i64| {
@@ -93,10 +96,11 @@ mod tests {
                 looked_up = true;
                 Ok::<_, ()>(Some(Bytes::from_static(b"record")))
             };
-            let place = Place { main, sub: 0, tombstone: false };
-            assert_eq!(cache.record(place, read), Ok(Some(Bytes::from_static(b"record"))));
+            let record_id = Place { main, sub: 0, tombstone: false };
+            assert_eq!(cache.record(record_id, read), Ok(Some(Bytes::from_static(b"record"))));
             looked_up
         };
+
         assert!((1..100_000).all(&is_looked_up));
         cache.records.run_pending_tasks();
         assert_eq!(cache.bytes(), 0);

@@ -2,7 +2,7 @@
 //! records.
 //!
 //! Reads and commits continue meanwhile, but no other tables are written. New writes accumulate in
-//! memtables and backlog for these seconds, and a writer that fills them waits. The library's
+//! memtables and backlog for these seconds, and a writer that fills them waits. fjall's
 //! incremental merging would avoid that, but it never picks a table that reaches beyond the level
 //! below it. Drops of old records end up in such tables, together with new records.
 
@@ -28,36 +28,40 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     {
         return Ok(());
     }
+
     let engine = Arc::clone(&state.engine);
-    let sharing = Arc::clone(shared);
+    let shared = Arc::clone(shared);
     let reclaimer = background::start("store-reclaim", move || {
         let started = Instant::now();
         let before = engine.size_on_disk();
         let outcome = match &*engine {
-            Engine::Database(database) => reclaim(&sharing, &engine, database),
+            Engine::Database(database) => reclaim(&shared, &engine, database),
             Engine::Memory(_) => Ok(()),
         };
+
         let event = match outcome {
             Ok(()) => StoreEvent::Reclaimed { took: started.elapsed(), before, after: engine.size_on_disk() },
             Err(error) => StoreEvent::ReclaimFailed(format!(
-                "reclaim disk space of the store: {error}; free some space"
+                "cannot reclaim the store's disk space: {error}; free some disk space"
             )),
         };
-        (sharing.options.observer)(event);
+        (shared.options.observer)(event);
     })?;
+
     state.reclaimer = Some(reclaimer);
     Ok(())
 }
 
 fn reclaim(shared: &Shared, engine: &Arc<Engine>, database: &Database) -> fjall::Result<()> {
-    let goes_on = || {
+    let should_continue = || {
         let state = shared.state.lock();
         !state.stopping && Arc::ptr_eq(engine, &state.engine) && engine.health().is_ok()
     };
+
     // Drops that are only in memory must be written to tables first.
     database.begin_tables()?;
-    while goes_on() && database.is_writing_tables() {
+    while should_continue() && database.is_writing_tables() {
         thread::sleep(POLL);
     }
-    if goes_on() { database.merge_tables() } else { Ok(()) }
+    if should_continue() { database.merge_tables() } else { Ok(()) }
 }

@@ -11,7 +11,7 @@ use tenure_state::{Fatal, Place};
 use super::batch::APPLIED;
 use super::engine::{Engine, Iter, View};
 
-/// Iterator over records ordered by place, as of the start of the scan. Ends after its first error.
+/// Iterator over records ordered by id, as of the start of the scan. Ends after its first error.
 pub struct Scan {
     committed: Committed,
     /// Uncommitted changes, which override committed records. `None` hides a committed record.
@@ -52,15 +52,16 @@ impl Scan {
     pub fn chunk(&mut self, items_max: usize, bytes_max: usize) -> Result<Chunk, Fatal> {
         let mut chunk = Chunk::default();
         let mut bytes = 0;
+
         while let Some(item) = self.next() {
-            let (place, record) = item?;
+            let (record_id, record) = item?;
             if !chunk.records.is_empty() && (chunk.records.len() >= items_max || bytes >= bytes_max) {
-                chunk.next = Some(place);
-                self.returned = Some((place, record));
+                chunk.next = Some(record_id);
+                self.returned = Some((record_id, record));
                 break;
             }
             bytes += record.len();
-            chunk.records.push((place, record));
+            chunk.records.push((record_id, record));
         }
         Ok(chunk)
     }
@@ -69,17 +70,20 @@ impl Scan {
         if let Some(item) = self.returned.take() {
             return Ok(Some(item));
         }
+
         while let Some((pending, _)) = self.pending.peek() {
             let pending = *pending;
             let committed = self.committed.peek()?;
             if committed.is_some_and(|committed| committed < pending) {
                 return self.committed.next();
             }
+
+            // A pending change overrides the committed record.
             if committed == Some(pending) {
                 self.committed.next()?;
             }
-            if let Some((place, Some(record))) = self.pending.next() {
-                return Ok(Some((place, record)));
+            if let Some((record_id, Some(record))) = self.pending.next() {
+                return Ok(Some((record_id, record)));
             }
         }
         self.committed.next()
@@ -119,7 +123,7 @@ impl Iterator for MetaScan {
                 }
                 Err(error) => {
                     self.iter = None;
-                    return Some(Err(self.engine.failed("read small state", &error)));
+                    return Some(Err(self.engine.failed("read metadata", &error)));
                 }
             }
         }
@@ -139,12 +143,13 @@ impl Committed {
         if let Some(item) = self.ahead.take() {
             return Ok(Some(item));
         }
+
         let Some(pair) = self.iter.as_mut().and_then(Iterator::next) else { return Ok(None) };
         let (key, record) = pair.map_err(|error| self.engine.failed("read records", &error))?;
         match Place::decode(&key) {
             // Copied, because a slice would keep its whole block of 4 KiB or more in memory.
-            Some(place) => Ok(Some((place, Bytes::copy_from_slice(&record)))),
-            None => Err(self.engine.fail(format!("a record lies at {key:?}, which is no place"))),
+            Some(record_id) => Ok(Some((record_id, Bytes::copy_from_slice(&record)))),
+            None => Err(self.engine.fail(format!("invalid record key {key:?}"))),
         }
     }
 
@@ -152,6 +157,6 @@ impl Committed {
         if self.ahead.is_none() {
             self.ahead = self.next()?;
         }
-        Ok(self.ahead.as_ref().map(|(place, _)| *place))
+        Ok(self.ahead.as_ref().map(|(record_id, _)| *record_id))
     }
 }

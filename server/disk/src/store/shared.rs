@@ -85,7 +85,12 @@ pub(super) struct Sync {
 }
 
 impl Shared {
-    pub fn new(home: Location, engine: Arc<Engine>, applied: Option<Bytes>, options: StoreOptions) -> Shared {
+    pub fn new(
+        location: Location,
+        engine: Arc<Engine>,
+        applied: Option<Bytes>,
+        options: StoreOptions,
+    ) -> Shared {
         let state = State {
             engine,
             backlog: Backlog::default(),
@@ -101,7 +106,13 @@ impl Shared {
             installing: false,
             reclaimer: None,
         };
-        Shared { state: Mutex::new(state), work: Condvar::new(), progress: Condvar::new(), home, options }
+        Shared {
+            state: Mutex::new(state),
+            work: Condvar::new(),
+            progress: Condvar::new(),
+            home: location,
+            options,
+        }
     }
 
     pub fn write(&self, batch: Batch) -> Result<(), Fatal> {
@@ -110,8 +121,9 @@ impl Shared {
         state.applied = Some(batch.applied.clone());
         state.written += 1;
         state.backlog.push(batch);
-        // A busy thread finds the batch by itself. Waking it costs more than the write. Unlocked, so
-        // that the woken thread is not given the lock before it runs.
+
+        // A busy thread finds the batch by itself. Waking it costs more than the write. Unlocked,
+        // so that the woken thread is not given the lock before it runs.
         let idle = std::mem::take(&mut state.idle);
         drop(state);
         if idle {
@@ -120,16 +132,16 @@ impl Shared {
         Ok(())
     }
 
-    pub fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
+    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
         let engine = {
             let state = self.state.lock();
             state.engine.health()?;
-            if let Some(word) = state.backlog.find(place) {
-                return Ok(word);
+            if let Some(pending) = state.backlog.find(record_id) {
+                return Ok(pending);
             }
             Arc::clone(&state.engine)
         };
-        engine.record(place)
+        engine.record(record_id)
     }
 
     pub fn scan(&self, from: Place, to: Place) -> Result<Scan, Fatal> {
@@ -153,12 +165,13 @@ impl Shared {
         let view = state.engine.view();
         let engine = Arc::clone(&state.engine);
         drop(state);
+
         let mut committed = MetaScan::new(engine, &view, prefix).collect::<Result<Vec<_>, Fatal>>()?;
         for (key, value) in pending {
             match (committed.binary_search_by(|(other, _)| other.cmp(&key)), value) {
-                (Ok(at), Some(value)) => committed[at].1 = value,
-                (Ok(at), None) => drop(committed.remove(at)),
-                (Err(at), Some(value)) => committed.insert(at, (key, value)),
+                (Ok(index), Some(value)) => committed[index].1 = value,
+                (Ok(index), None) => drop(committed.remove(index)),
+                (Err(index), Some(value)) => committed.insert(index, (key, value)),
                 (Err(_), None) => {}
             }
         }
@@ -204,6 +217,7 @@ impl Shared {
         let pending_bytes = state.backlog.bytes();
         let engine = Arc::clone(&state.engine);
         drop(state);
+
         Figures {
             pending_batches,
             pending_bytes,
@@ -234,6 +248,7 @@ impl Shared {
         if ready(&state) {
             return Poll::Ready(Ok(()));
         }
+
         if !state.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
             state.waiting.push(context.waker().clone());
         }
@@ -288,11 +303,13 @@ impl Settled {
         let mut state = self.shared.state.lock();
         state.blocked += 1;
         self.shared.hurry(&mut state);
+
         let mut outcome = state.engine.health();
         while outcome.is_ok() && state.committed < self.after {
             self.shared.progress.wait(&mut state);
             outcome = state.engine.health();
         }
+
         state.blocked -= 1;
         outcome
     }

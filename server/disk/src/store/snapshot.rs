@@ -32,7 +32,7 @@ impl Snapshot {
         self.applied.as_ref()
     }
 
-    /// Returns all records, ordered by place.
+    /// Returns all records, ordered by id.
     pub fn records(&self) -> Scan {
         self.records_between(FIRST, LAST)
     }
@@ -43,7 +43,7 @@ impl Snapshot {
         ReadAhead::begin(self.records())
     }
 
-    /// Returns the records in `from <= place < to`.
+    /// Returns the records in `from <= id < to`.
     pub fn records_between(&self, from: Place, to: Place) -> Scan {
         Scan::new(Arc::clone(&self.engine), &self.view, Vec::new(), from, to)
     }

@@ -20,11 +20,12 @@ use super::shared::{Shared, State, SyncDone};
 /// replays whole commits after a crash.
 const COMMIT_BYTES_MAX: usize = 4 << 20;
 /// Maximum time to gather writes for one commit while no caller waits, and the size at which
-/// gathering ends early. Each commit has a fixed cost, as has waking the thread for each small write.
+/// gathering ends early. Each commit has a fixed cost, as has waking the thread for each small
+/// write.
 const GATHER: Duration = Duration::from_millis(20);
 const GATHERED_BYTES: usize = 256 << 10;
-/// Time without a write after which gathering ends. So a member that is killed soon after a write still
-/// knows that it was committed, and keeps it if it goes on as the last survivor.
+/// Time without a write after which gathering ends. So a member that is killed soon after a write
+/// still knows that it was committed, and keeps it if it goes on as the last survivor.
 const LULL: Duration = Duration::from_millis(2);
 
 /// Handle to the store thread. Dropping it commits what is left and waits for the thread to end.
@@ -53,7 +54,7 @@ impl StoreThread {
     /// this only queues it: the running call picks it up before it returns.
     pub fn work(&self) {
         while self.shared.works_in_place() && self.shared.has_work() {
-            let Some(_turn) = self.turn.try_lock() else { return };
+            let Some(_guard) = self.turn.try_lock() else { return };
             run(&self.shared);
         }
     }
@@ -70,6 +71,7 @@ impl Drop for StoreThread {
         self.shared.hurry(&mut state);
         drop(state);
         self.work();
+
         // A sync's callback may hold the last handle. This is then the store thread itself, which
         // cannot join itself.
         if let Some(handle) = self.handle.lock().take()
@@ -77,6 +79,7 @@ impl Drop for StoreThread {
         {
             drop(handle.join());
         }
+
         let reclaimer = self.shared.state.lock().reclaimer.take();
         if let Some(reclaimer) = reclaimer {
             drop(reclaimer.join());
@@ -108,11 +111,17 @@ fn run(shared: &Shared) {
             }
             Work::Sync { engine, applied, done } => {
                 let outcome = engine.persist().map(|()| applied);
-                done.into_iter().for_each(|done| done(outcome.clone()));
+                for callback in done {
+                    callback(outcome.clone());
+                }
             }
-            Work::Refuse { fatal, done } => done.into_iter().for_each(|done| done(Err(fatal.clone()))),
+            Work::Refuse { fatal, done } => {
+                for callback in done {
+                    callback(Err(fatal.clone()));
+                }
+            }
             Work::Stop => {
-                // The library syncs when it closes the database, but does not report errors. A
+                // fjall syncs when it closes the database, but does not report errors. A
                 // journal that is known to be durable opens faster.
                 let engine = Arc::clone(&shared.state.lock().engine);
                 if !shared.works_in_place() {
@@ -139,6 +148,7 @@ fn next_work(shared: &Shared) -> Work {
                 let applied = state.applied_committed.clone();
                 return Work::Sync { engine: Arc::clone(&state.engine), applied, done };
             }
+
             if !state.backlog.is_empty() {
                 if !shared.works_in_place() {
                     gather(shared, &mut state);
@@ -152,6 +162,7 @@ fn next_work(shared: &Shared) -> Work {
                 return Work::Commit { engine: Arc::clone(&state.engine), batches };
             }
         }
+
         if state.stopping || shared.works_in_place() {
             return Work::Stop;
         }
@@ -167,11 +178,11 @@ fn due_syncs(state: &mut State) -> Vec<SyncDone> {
 }
 
 fn gather(shared: &Shared, state: &mut MutexGuard<'_, State>) {
-    let until = Instant::now() + GATHER;
+    let deadline = Instant::now() + GATHER;
     let mut written = state.written;
     while !state.backlog.is_empty() && !state.is_urgent() && state.backlog.bytes() < GATHERED_BYTES {
-        let is_over = shared.work.wait_for(state, LULL).timed_out();
-        if is_over && (state.written == written || Instant::now() >= until) {
+        let timed_out = shared.work.wait_for(state, LULL).timed_out();
+        if timed_out && (state.written == written || Instant::now() >= deadline) {
             return;
         }
         written = state.written;

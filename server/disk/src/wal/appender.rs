@@ -25,7 +25,7 @@ pub(super) struct Appender {
     buffer: Vec<u8>,
     start: usize,
     staged: Option<Staged>,
-    /// End of the last batch that bypassed the page cache, and the place of its last page in the
+    /// End of the last batch that bypassed the page cache, and the offset of its last page in the
     /// buffer.
     end: u64,
     last_page: usize,
@@ -57,6 +57,9 @@ impl Appender {
         if self.direct.is_none() || bytes.len() > DIRECT_BYTES_MAX || from + padded as u64 > self.size {
             return self.file.write_all_at(bytes, offset);
         }
+
+        // Stage whole pages. The start of the first one is still buffered if this batch follows the
+        // last.
         let pages = &mut self.buffer[self.start..];
         if self.end == offset {
             pages.copy_within(self.last_page..self.last_page + head, 0);
@@ -75,7 +78,8 @@ impl Appender {
             let pages = &self.buffer[self.start..self.start + end.next_multiple_of(PAGE)];
             match direct.write_at(pages, from) {
                 Ok(written) if written == pages.len() => {
-                    (self.end, self.last_page) = (from + end as u64, end - end % PAGE);
+                    self.end = from + end as u64;
+                    self.last_page = end - end % PAGE;
                     return Ok(());
                 }
                 // Some file systems open such a file, but do not write to it, or not all at once.
@@ -83,9 +87,12 @@ impl Appender {
                 Err(error) if matches!(error.kind(), InvalidInput | Interrupted) => {}
                 Err(error) => return Err(error),
             }
+
+            // Fall back to the page cache for the rest of this segment.
             self.file.write_all_at(&pages[head..end], from + head as u64)?;
             self.direct = None;
         }
+
         self.file.sync_data()
     }
 }
@@ -100,30 +107,33 @@ mod tests {
     /// Batches of all sizes, in and across pages, with and without the page cache, leave the same
     /// file as plain writes.
     #[test]
-    fn every_batch_is_in_its_place() {
+    fn appender_matches_plain_writes() {
         const SIZE: usize = 1 << 20;
-        let home = tempfile::tempdir().unwrap();
-        let file = Files.create(&home.path().join("segment")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = Files.create(&dir.path().join("segment")).unwrap();
         file.write_all_at(&vec![0; SIZE], 0).unwrap();
         let mut expected = vec![0; SIZE];
         let mut appender = Appender::new(Arc::clone(&file), SIZE as u64);
+
         let sectors = [1, 2, 7, 8, 3, 200, 1, 5, 128, 130, 9, 1, 1, 16, 127, 1];
-        let mut at = 512;
+        let mut offset = 512;
         for (number, sectors) in (1..).zip(sectors.into_iter().cycle()) {
             let batch = vec![number as u8 | 1; sectors * 512];
-            if at + batch.len() > SIZE {
+            if offset + batch.len() > SIZE {
                 break;
             }
             if number % 11 == 0 {
                 appender = Appender::new(Arc::clone(&file), SIZE as u64);
             }
-            appender.write(&batch, at as u64).unwrap();
+
+            appender.write(&batch, offset as u64).unwrap();
             appender.sync().unwrap();
-            expected[at..at + batch.len()].copy_from_slice(&batch);
-            at += batch.len();
+            expected[offset..offset + batch.len()].copy_from_slice(&batch);
+            offset += batch.len();
+
             let mut found = vec![0; SIZE];
             assert_eq!(file.read_full_at(&mut found, 0).unwrap(), SIZE);
-            assert!(found == expected, "after batch {number}, which ends at {at}");
+            assert!(found == expected, "after batch {number}, which ends at {offset}");
         }
     }
 }

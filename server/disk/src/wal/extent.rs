@@ -64,11 +64,12 @@ impl Extent {
         if !self.takes(id.index) {
             return false;
         }
+
         if self.first >= self.end() {
             self.first = id.index;
         }
-        let follows = self.runs.back().is_some_and(|run| (run.term, run.node) == (id.term, id.node));
-        if !follows {
+        let same_leader = self.runs.back().is_some_and(|run| (run.term, run.node) == (id.term, id.node));
+        if !same_leader {
             self.runs.push_back(id);
         }
         self.last = Some(id);
@@ -91,6 +92,7 @@ impl Extent {
         while self.runs.back().is_some_and(|run| last.is_none_or(|last| run.index > last.index)) {
             self.runs.pop_back();
         }
+
         self.last = last;
         self.first = self.first.min(self.end());
         if last.is_none() {
@@ -104,11 +106,13 @@ impl Extent {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) || upto.index == u64::MAX {
             return false;
         }
+
         self.purged = Some(upto);
         if self.last.is_none_or(|last| last.index <= upto.index) {
             self.last = Some(upto);
             self.runs.clear();
         }
+
         self.first = self.first.max(upto.index + 1);
         while self.runs.get(1).is_some_and(|run| run.index <= self.first) {
             self.runs.pop_front();
@@ -128,18 +132,20 @@ mod tests {
     /// Ids survive changes of leader, truncation and purging, and no index outside the extent has
     /// one.
     #[test]
-    fn every_held_index_has_its_id() {
+    fn ids_survive_truncation_and_purge() {
         let mut extent = Extent::default();
         for n in 1..=10 {
             assert!(extent.append(id(n / 4, n)));
         }
         assert!(!extent.append(id(3, 12)) && !extent.append(id(3, 10)), "only the next index fits");
         assert_eq!(extent.id(7), Some(id(1, 7)));
+
         assert_eq!(extent.last_after_truncation(Some(10)), None);
         let last = extent.last_after_truncation(Some(8));
         assert_eq!(last, Some(Some(id(2, 8))));
         extent.truncate(Some(id(2, 8)));
         assert!(extent.append(id(9, 9)));
+
         assert!(extent.purge(id(1, 5)) && !extent.purge(id(1, 5)));
         assert_eq!((extent.first(), extent.end()), (6, 10));
         let ids: Vec<_> = (4..=10).map(|n| extent.id(n)).collect();
@@ -150,15 +156,17 @@ mod tests {
     /// Truncation never goes below what was purged. Purging beyond the end empties the log, which
     /// continues after it.
     #[test]
-    fn purging_sets_the_floor() {
+    fn truncation_stops_at_purged_entry() {
         let mut extent = Extent::default();
         for n in 0..5 {
             assert!(extent.append(id(1, n)));
         }
+
         assert!(extent.purge(id(1, 2)));
         assert_eq!(extent.last_after_truncation(None), Some(Some(id(1, 2))));
         extent.truncate(Some(id(1, 2)));
         assert_eq!((extent.first(), extent.end()), (3, 3));
+
         assert!(extent.purge(id(7, 20)));
         assert_eq!((extent.last(), extent.first(), extent.end()), (Some(id(7, 20)), 21, 21));
         assert!(!extent.append(id(7, 20)) && extent.append(id(7, 21)));

@@ -15,10 +15,10 @@ use super::segment::Segment;
 /// The segments of the log, oldest first, and the entries in each.
 #[derive(Default)]
 pub(super) struct Map {
-    segments: VecDeque<Placed>,
+    segments: VecDeque<SegmentEntries>,
 }
 
-struct Placed {
+struct SegmentEntries {
     segment: Arc<Segment>,
     /// Index of the first position's entry. Entries written after a truncation replace earlier
     /// ones.
@@ -34,7 +34,7 @@ pub(super) enum Change {
     Purged(LogId),
 }
 
-impl Placed {
+impl SegmentEntries {
     fn end(&self) -> u64 {
         self.first + self.positions.len() as u64
     }
@@ -43,7 +43,7 @@ impl Placed {
 impl Map {
     /// Starts a segment; later entries are placed in it.
     pub fn begin(&mut self, segment: Arc<Segment>) {
-        self.segments.push_back(Placed { segment, first: 0, positions: Vec::new() });
+        self.segments.push_back(SegmentEntries { segment, first: 0, positions: Vec::new() });
     }
 
     /// Applies a change. Positions are relative to `base`.
@@ -56,28 +56,28 @@ impl Map {
     }
 
     fn place(&mut self, index: u64, position: u32) {
-        let placed = self.segments.back_mut().expect("a segment is begun before entries are placed in it");
-        if placed.positions.is_empty() {
-            placed.first = index;
+        let entries = self.segments.back_mut().expect("a segment is started before its entries are added");
+        if entries.positions.is_empty() {
+            entries.first = index;
         }
-        debug_assert_eq!(placed.end(), index, "entries are placed in order");
-        placed.positions.push(position);
+        debug_assert_eq!(entries.end(), index, "entries are placed in order");
+        entries.positions.push(position);
     }
 
     fn truncate(&mut self, last: Option<LogId>) {
         let end = last.map_or(0, |id| id.index + 1);
-        for placed in self.segments.iter_mut().rev().filter(|placed| !placed.positions.is_empty()) {
-            placed.positions.truncate(end.saturating_sub(placed.first) as usize);
-            if !placed.positions.is_empty() {
+        for entries in self.segments.iter_mut().rev().filter(|entries| !entries.positions.is_empty()) {
+            entries.positions.truncate(end.saturating_sub(entries.first) as usize);
+            if !entries.positions.is_empty() {
                 break;
             }
         }
     }
 
     fn purge(&mut self, upto: u64) {
-        for placed in &mut self.segments {
-            if placed.end() <= upto + 1 {
-                placed.positions = Vec::new();
+        for entries in &mut self.segments {
+            if entries.end() <= upto + 1 {
+                entries.positions = Vec::new();
             }
         }
     }
@@ -86,15 +86,15 @@ impl Map {
     pub fn release(&mut self) -> Vec<Arc<Segment>> {
         let mut released = Vec::new();
         while self.segments.len() > 1 && self.segments[0].positions.is_empty() {
-            released.extend(self.segments.pop_front().map(|placed| placed.segment));
+            released.extend(self.segments.pop_front().map(|entries| entries.segment));
         }
         released
     }
 
     /// Returns the index after the highest one with a position, or 0.
     pub fn end(&self) -> u64 {
-        let last = self.segments.iter().rev().find(|placed| !placed.positions.is_empty());
-        last.map_or(0, Placed::end)
+        let last = self.segments.iter().rev().find(|entries| !entries.positions.is_empty());
+        last.map_or(0, SegmentEntries::end)
     }
 
     pub fn segments(&self) -> usize {
@@ -106,18 +106,21 @@ impl Map {
     pub fn spans(&self, range: Range<u64>, bytes_max: u64) -> Vec<Span> {
         let mut spans = Vec::new();
         let mut budget = bytes_max;
-        for placed in &self.segments {
-            let from = range.start.max(placed.first);
-            let end = range.end.min(placed.end());
-            if placed.positions.is_empty() || from >= end {
+
+        for entries in &self.segments {
+            let from = range.start.max(entries.first);
+            let end = range.end.min(entries.end());
+            if entries.positions.is_empty() || from >= end {
                 continue;
             }
-            let positions = &placed.positions[(from - placed.first) as usize..(end - placed.first) as usize];
-            let begin = positions[0];
-            let count = positions.partition_point(|position| u64::from(position - begin) <= budget);
+
+            let positions =
+                &entries.positions[(from - entries.first) as usize..(end - entries.first) as usize];
+            let start = positions[0];
+            let count = positions.partition_point(|position| u64::from(position - start) <= budget);
             let positions = positions[..count].to_vec();
-            budget = budget.saturating_sub(u64::from(positions[count - 1] - begin));
-            spans.push(Span { segment: placed.segment.clone(), first: from, positions });
+            budget = budget.saturating_sub(u64::from(positions[count - 1] - start));
+            spans.push(Span { segment: entries.segment.clone(), first: from, positions });
             if from + (count as u64) < end || budget == 0 {
                 break;
             }
@@ -146,22 +149,23 @@ impl Span {
     /// `InvalidData` if the file does not contain what was written; otherwise the error of the
     /// disk.
     pub fn read(&self) -> io::Result<Vec<(LogId, Bytes)>> {
-        let (Some(&begin), Some(&last)) = (self.positions.first(), self.positions.last()) else {
+        let (Some(&start), Some(&last)) = (self.positions.first(), self.positions.last()) else {
             return Ok(Vec::new());
         };
-        let last_at = (last - begin) as usize;
-        let mut stream = Vec::with_capacity(last_at + 2 * DATA);
-        self.segment.read_stream(u64::from(begin), last_at + ENTRY_HEAD, &mut stream)?;
+
+        let last_offset = (last - start) as usize;
+        let mut stream = Vec::with_capacity(last_offset + 2 * DATA);
+        self.segment.read_stream(u64::from(start), last_offset + ENTRY_HEAD, &mut stream)?;
         // The last entry's head contains its length.
-        let (_, length) = self.head(&stream, last_at, last)?;
+        let (_, length) = self.head(&stream, last_offset, last)?;
         self.segment.read_stream(u64::from(last) + ENTRY_HEAD as u64, length, &mut stream)?;
 
         let stream = Bytes::from(stream);
         let mut entries = Vec::with_capacity(self.positions.len());
         for (index, &position) in (self.first..).zip(&self.positions) {
-            let at = (position - begin) as usize;
-            let (id, length) = self.head(&stream, at, position)?;
-            let payload = at + ENTRY_HEAD;
+            let offset = (position - start) as usize;
+            let (id, length) = self.head(&stream, offset, position)?;
+            let payload = offset + ENTRY_HEAD;
             if id.index != index || payload + length > stream.len() {
                 return Err(self.segment.unreadable(u64::from(position) / DATA as u64));
             }
@@ -170,8 +174,8 @@ impl Span {
         Ok(entries)
     }
 
-    fn head(&self, stream: &[u8], at: usize, position: u32) -> io::Result<(LogId, usize)> {
-        let head = stream.get(at..at + ENTRY_HEAD).and_then(decode_entry_head);
+    fn head(&self, stream: &[u8], offset: usize, position: u32) -> io::Result<(LogId, usize)> {
+        let head = stream.get(offset..offset + ENTRY_HEAD).and_then(decode_entry_head);
         head.ok_or_else(|| self.segment.unreadable(u64::from(position) / DATA as u64))
     }
 }

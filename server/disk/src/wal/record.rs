@@ -85,14 +85,15 @@ impl Batch {
     /// Adds an entry. Returns its position in the stream, counted from the sector after the
     /// checkpoint's.
     pub fn entry(&mut self, id: LogId, payload: &[u8]) -> u32 {
-        let at = (self.bytes.len() / SECTOR - 1) * DATA + self.bytes.len() % SECTOR - HEAD;
+        let offset = (self.bytes.len() / SECTOR - 1) * DATA + self.bytes.len() % SECTOR - HEAD;
         let mut head = [0; ENTRY_HEAD];
         head[0] = ENTRY;
         head[1..5].copy_from_slice(&(payload.len() as u32).to_le_bytes());
         head[5..].copy_from_slice(&id_bytes(id));
+
         self.put(&head);
         self.put(payload);
-        at as u32
+        offset as u32
     }
 
     pub fn vote(&mut self, vote: Vote) {
@@ -127,6 +128,7 @@ impl Batch {
         record.push(u8::from(checkpoint.previous.is_some()));
         record.extend(segment.to_le_bytes());
         record.extend(end.to_le_bytes());
+
         self.bytes[HEAD..HEAD + record.len()].copy_from_slice(&record);
         self.checkpointed = true;
     }
@@ -144,44 +146,46 @@ impl Batch {
 
     fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let room = SECTOR - 1 - self.bytes.len() % SECTOR;
-            if room == 0 {
+            let capacity = SECTOR - 1 - self.bytes.len() % SECTOR;
+            if capacity == 0 {
                 self.bytes.extend_from_slice(&[0; 1 + HEAD]);
                 continue;
             }
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
-            self.bytes.extend_from_slice(now);
-            bytes = later;
+
+            let (chunk, rest) = bytes.split_at(capacity.min(bytes.len()));
+            self.bytes.extend_from_slice(chunk);
+            bytes = rest;
         }
     }
 }
 
-/// Decodes the record at or after `at` and returns it with the position after it; `None` at the
+/// Decodes the record at or after `offset` and returns it with the position after it; `None` at the
 /// end.
 ///
 /// # Errors
 /// Says what is wrong if a [`Batch`] cannot have written these bytes.
-pub(super) fn decode(stream: &[u8], at: usize) -> Result<Option<(Record, usize)>, &'static str> {
-    let mut bytes = Bytes { stream, at };
-    while bytes.at < stream.len() && stream[bytes.at] == EMPTY {
-        bytes.at = (bytes.at + 1).next_multiple_of(DATA);
+pub(super) fn decode(stream: &[u8], offset: usize) -> Result<Option<(Record, usize)>, &'static str> {
+    let mut decoder = Bytes { stream, at: offset };
+    while decoder.at < stream.len() && stream[decoder.at] == EMPTY {
+        decoder.at = (decoder.at + 1).next_multiple_of(DATA);
     }
-    let begin = bytes.at;
-    if begin >= stream.len() {
+
+    let start = decoder.at;
+    if start >= stream.len() {
         return Ok(None);
     }
-    let record = bytes.record(begin).ok_or("a record ends outside its batch or is of no known kind")?;
-    Ok(Some((record, bytes.at)))
+    let record = decoder.record(start).ok_or("a record is truncated or has an unknown kind")?;
+    Ok(Some((record, decoder.at)))
 }
 
 /// Decodes an entry's id and payload length, or `None` if the bytes are not an entry's head.
 pub(super) fn decode_entry_head(head: &[u8]) -> Option<(LogId, usize)> {
-    let mut bytes = Bytes { stream: head, at: 0 };
-    if bytes.byte()? != ENTRY {
+    let mut decoder = Bytes { stream: head, at: 0 };
+    if decoder.byte()? != ENTRY {
         return None;
     }
-    let length = bytes.u32()? as usize;
-    Some((bytes.id()?, length))
+    let length = decoder.u32()? as usize;
+    Some((decoder.id()?, length))
 }
 
 struct Bytes<'a> {
@@ -190,13 +194,13 @@ struct Bytes<'a> {
 }
 
 impl Bytes<'_> {
-    fn record(&mut self, begin: usize) -> Option<Record> {
+    fn record(&mut self, start: usize) -> Option<Record> {
         Some(match self.byte()? {
             ENTRY => {
-                let (id, length) = decode_entry_head(self.stream.get(begin..begin + ENTRY_HEAD)?)?;
-                self.at = begin + ENTRY_HEAD;
+                let (id, length) = decode_entry_head(self.stream.get(start..start + ENTRY_HEAD)?)?;
+                self.at = start + ENTRY_HEAD;
                 self.skip(length)?;
-                Record::Entry { id, at: begin }
+                Record::Entry { id, at: start }
             }
             VOTE => Record::Vote(self.vote()?),
             TRUNCATE => Record::Truncate(self.maybe_id()?),
@@ -213,11 +217,12 @@ impl Bytes<'_> {
         let last = self.maybe_id()?;
         let purged = self.maybe_id()?;
         let committed = self.maybe_id()?;
-        let previous = self.flag()?;
+        let has_previous = self.flag()?;
         let segment = self.u64()?;
         let end = self.u32()?;
-        let standing = LogMetadata { vote: voted.then_some(vote), last, purged, committed };
-        Some(Checkpoint { standing, previous: previous.then_some((segment, end)) })
+
+        let metadata = LogMetadata { vote: voted.then_some(vote), last, purged, committed };
+        Some(Checkpoint { standing: metadata, previous: has_previous.then_some((segment, end)) })
     }
 
     fn vote(&mut self) -> Option<Vote> {
@@ -225,9 +230,9 @@ impl Bytes<'_> {
     }
 
     fn maybe_id(&mut self) -> Option<Option<LogId>> {
-        let some = self.flag()?;
+        let is_some = self.flag()?;
         let id = self.id()?;
-        Some(some.then_some(id))
+        Some(is_some.then_some(id))
     }
 
     fn id(&mut self) -> Option<LogId> {
@@ -302,11 +307,11 @@ mod tests {
     /// Every record written to a batch is read back, across sector borders, with and without a
     /// checkpoint.
     #[test]
-    fn a_batch_decodes_to_the_records_put_into_it() {
+    fn batch_records_round_trip() {
         for size in [0, 1, 461, 462, 463, 490, 491, 492, 2000] {
             let mut batch = Batch::new();
             batch.vote(Vote { term: 4, node: 9, committed: true });
-            let places = [batch.entry(id(1), &vec![1; size]), batch.entry(id(2), &[2; 3])];
+            let positions = [batch.entry(id(1), &vec![1; size]), batch.entry(id(2), &[2; 3])];
             batch.truncate(None);
             batch.purge(id(1));
             batch.committed(Some(id(2)));
@@ -319,12 +324,13 @@ mod tests {
                 batch.finish().chunks_exact(SECTOR).flat_map(sector::data).copied().collect();
 
             let mut found = Vec::new();
-            let mut at = 0;
-            while let Some((record, end)) = decode(&stream, at).unwrap() {
+            let mut offset = 0;
+            while let Some((record, end)) = decode(&stream, offset).unwrap() {
                 found.push(record);
-                at = end;
+                offset = end;
             }
-            let entry = |n: usize| Record::Entry { id: id(n as u64 + 1), at: DATA + places[n] as usize };
+
+            let entry = |n: usize| Record::Entry { id: id(n as u64 + 1), at: DATA + positions[n] as usize };
             let expected = [
                 Record::Checkpoint(checkpoint),
                 Record::Vote(Vote { term: 4, node: 9, committed: true }),
@@ -340,7 +346,7 @@ mod tests {
 
     /// Invalid bytes give an error, never a panic or an early end.
     #[test]
-    fn nonsense_is_an_error() {
+    fn invalid_bytes_fail_to_decode() {
         assert!(decode(&[200; DATA], 0).is_err());
         assert!(decode(&[ENTRY, 255, 255, 255, 255], 0).is_err());
         assert!(decode(&[VOTE, 1], 0).is_err());

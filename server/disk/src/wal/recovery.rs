@@ -12,11 +12,11 @@
 //! # The solution
 //!
 //! Each sector shows whether it was written. Before a segment is used, all of its bytes are known:
-//! zeros, or the content of the file's earlier lives. Each sector of 512 bytes, the unit that disks
-//! write, ends with a mark that differs from all of those in at least four bits:
+//! zeros, or the content of the file's earlier generations. Each sector of 512 bytes, the unit that
+//! disks write, ends with a mark that differs from all of those in at least four bits:
 //!
 //! ```text
-//!   mark of this life (one flipped bit is tolerated)    written          must be valid, otherwise it was damaged
+//!   mark of this generation (tolerates a flipped bit)    written          must be valid, otherwise it was damaged
 //!   any other last byte, or the end of the file         never written    its batch was never acknowledged
 //!
 //!              acknowledged                    torn                    unused
@@ -83,11 +83,12 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     let (log, rest) = link(segments)?;
 
     let mut replay = Replay::default();
-    for (n, found) in log.iter().enumerate() {
-        let limit = log.get(n + 1).and_then(|next| next.checkpoint.previous).map(|(_, end)| end);
+    for (index, found) in log.iter().enumerate() {
+        let limit = log.get(index + 1).and_then(|next| next.checkpoint.previous).map(|(_, end)| end);
         replay.segment(found, limit)?;
     }
     replay.check_missing(&log)?;
+
     let mut active = replay.active.take();
     let mut torn = None;
     if let Some(active) = &mut active {
@@ -95,17 +96,19 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
         active.torn = torn.is_some();
     }
 
+    // Of the other segments, keep one that is prepared and unused.
     let mut prepared = None;
     for segment in rest {
-        let after = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
-        let remains = if after { replay.remains(&segment, 1)? } else { None };
-        if after && remains.is_none() && prepared.is_none() {
+        let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
+        let remains = if is_newer { replay.remains(&segment, 1)? } else { None };
+        if is_newer && remains.is_none() && prepared.is_none() {
             prepared = Some(segment);
             continue;
         }
         torn = torn.or(remains);
         strays.push(segment.path);
     }
+
     for path in strays {
         disk.remove(&path).map_err(|source| OpenError::Io { attempt: "remove", path, source })?;
     }
@@ -121,8 +124,8 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
         entries: replay.extent.end() - replay.extent.first(),
         torn,
     };
-    let Replay { extent, next_batch, chain, standing, .. } = replay;
-    let start = Start { active, next_batch, chain, standing };
+    let Replay { extent, next_batch, chain: last_crc, standing: metadata, .. } = replay;
+    let start = Start { active, next_batch, chain: last_crc, standing: metadata };
     Ok(Recovered { extent, map, start, prepared, empty, next_number, report })
 }
 
@@ -169,13 +172,14 @@ fn survey(disk: &dyn Disk, dir: &Path) -> Result<(Vec<Found>, Vec<PathBuf>), Ope
 fn link(found: Vec<Found>) -> Result<(Vec<Begun>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
     let mut rest = Vec::new();
-    let mut wanted = None;
+    let mut predecessor = None;
+
     for Found { segment, checkpoint } in found.into_iter().rev() {
         let Some(checkpoint) = checkpoint else {
             rest.push(segment);
             continue;
         };
-        match wanted {
+        match predecessor {
             // The newest segment, or the one that its successor names.
             None => {}
             Some(Some((number, _))) if number == segment.number => {}
@@ -184,11 +188,13 @@ fn link(found: Vec<Found>) -> Result<(Vec<Begun>, Vec<Segment>), OpenError> {
                 rest.push(segment);
                 continue;
             }
-            Some(_) => return Err(damaged(&segment, 1, "no later segment goes on from this one")),
+            Some(_) => return Err(damaged(&segment, 1, "no later segment links to this one")),
         }
-        wanted = Some(checkpoint.previous);
+
+        predecessor = Some(checkpoint.previous);
         log.push(Begun { segment: Arc::new(segment), checkpoint });
     }
+
     log.reverse();
     rest.reverse();
     Ok((log, rest))
@@ -231,64 +237,72 @@ impl Replay {
     fn segment(&mut self, found: &Begun, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
         let mut sectors = Sectors::of(segment)?;
-        let mut place = 1;
+        let mut sector_index = 1;
         self.map.begin(segment.clone());
-        while limit.is_none_or(|limit| place < limit) {
+
+        while limit.is_none_or(|limit| sector_index < limit) {
             let mut stream = std::mem::take(&mut self.stream);
             let Read::Whole { batch, prev, crc, count } =
-                read_batch(segment, &mut sectors, place, &mut stream)?
+                read_batch(segment, &mut sectors, sector_index, &mut stream)?
             else {
                 break;
             };
+
+            // Earlier segments were purged, so resume from this one's checkpoint.
             if self.batches == 0 && found.checkpoint.previous.is_some() {
-                (self.next_batch, self.chain) = (batch, prev);
+                self.next_batch = batch;
+                self.chain = prev;
                 self.standing = found.checkpoint.standing;
                 self.extent = Extent::resume(self.standing.last, self.standing.purged);
                 self.missing = self.standing.last.map(|id| id.index);
             }
+
             if (batch, prev) != (self.next_batch, self.chain) {
-                return Err(damaged(segment, place, "the batch does not follow the one before it"));
+                return Err(damaged(segment, sector_index, "the batch is out of sequence"));
             }
-            if let Err(what) = self.records(&stream, place) {
-                return Err(damaged(segment, place, what));
+            if let Err(reason) = self.records(&stream, sector_index) {
+                return Err(damaged(segment, sector_index, reason));
             }
-            (self.next_batch, self.chain) = (batch + 1, crc);
+
+            self.next_batch = batch + 1;
+            self.chain = crc;
             self.batches += 1;
-            self.last_batch = Some((segment.clone(), place, count));
+            self.last_batch = Some((segment.clone(), sector_index, count));
             self.stream = stream;
-            place += count;
+            sector_index += count;
         }
-        if limit.is_some_and(|limit| place != limit) {
-            return Err(damaged(segment, place, "a batch that was acknowledged is not there in full"));
+
+        if limit.is_some_and(|limit| sector_index != limit) {
+            return Err(damaged(segment, sector_index, "an acknowledged batch is incomplete"));
         }
-        self.active = Some(Active::new(segment.clone(), place, sectors.end()));
+        self.active = Some(Active::new(segment.clone(), sector_index, sectors.end()));
         Ok(())
     }
 
-    fn records(&mut self, stream: &[u8], place: u32) -> Result<(), &'static str> {
-        let mut at = 0;
-        while let Some((record, end)) = decode(stream, at)? {
-            self.record(record, place, at == 0)?;
-            at = end;
+    fn records(&mut self, stream: &[u8], sector_index: u32) -> Result<(), &'static str> {
+        let mut offset = 0;
+        while let Some((record, end)) = decode(stream, offset)? {
+            self.record(record, sector_index, offset == 0)?;
+            offset = end;
         }
         Ok(())
     }
 
-    fn record(&mut self, record: Record, place: u32, first: bool) -> Result<(), &'static str> {
-        let base = sector::position_of(place) as u32;
+    fn record(&mut self, record: Record, sector_index: u32, first: bool) -> Result<(), &'static str> {
+        let base = sector::position_of(sector_index) as u32;
         match record {
-            Record::Entry { id, at } => {
+            Record::Entry { id, at: offset } => {
                 if !self.extent.append(id) {
-                    return Err("an entry does not follow the one before it");
+                    return Err("an entry is out of sequence");
                 }
-                self.map.apply(Change::Placed { index: id.index, position: at as u32 }, base);
+                self.map.apply(Change::Placed { index: id.index, position: offset as u32 }, base);
             }
             Record::Vote(vote) => self.standing.vote = Some(vote),
             Record::Truncate(last) => {
                 let known = last.and_then(|last| self.extent.id(last.index));
                 let index = |id: Option<LogId>| id.map(|id| id.index);
                 if index(last) >= index(self.extent.last()) || known.is_some() && known != last {
-                    return Err("a truncation does not fit the entries before it");
+                    return Err("a truncation does not match the preceding entries");
                 }
                 self.extent.truncate(last);
                 self.missing = self.missing.min(last.map(|id| id.index));
@@ -296,18 +310,20 @@ impl Replay {
             }
             Record::Purge(upto) => {
                 if !self.extent.purge(upto) {
-                    return Err("a purge does not follow the one before it");
+                    return Err("a purge is out of sequence");
                 }
                 self.map.apply(Change::Purged(upto), base);
             }
             Record::Committed(committed) => self.standing.committed = committed,
             Record::Checkpoint(checkpoint) => {
-                if !first || place != 1 || checkpoint.standing != self.standing {
-                    return Err("a checkpoint does not agree with the log before it");
+                if !first || sector_index != 1 || checkpoint.standing != self.standing {
+                    return Err("a checkpoint does not match the preceding log");
                 }
             }
         }
-        (self.standing.last, self.standing.purged) = (self.extent.last(), self.extent.purged());
+
+        self.standing.last = self.extent.last();
+        self.standing.purged = self.extent.purged();
         Ok(())
     }
 
@@ -317,49 +333,48 @@ impl Replay {
         if self.extent.purged().is_some_and(|purged| purged.index >= missing) {
             return Ok(());
         }
+
         let (number, _) = oldest.checkpoint.previous.unwrap_or_default();
-        Err(damaged(
-            &oldest.segment,
-            1,
-            &format!("segment {number}, from which this one goes on, is missing"),
-        ))
+        Err(damaged(&oldest.segment, 1, &format!("the preceding segment {number} is missing")))
     }
 
     /// Checks everything after the end of the log. Only the remains of one torn batch may be there.
     fn remains(&self, segment: &Segment, end: u32) -> Result<Option<Torn>, OpenError> {
         let mut sectors = Sectors::of(segment)?;
         let mut count = 0;
-        for place in end..sectors.end() {
-            let sector = sectors.at(place)?;
+        for sector_index in end..sectors.end() {
+            let sector = sectors.at(sector_index)?;
             if !sector::is_written(sector, segment.life) {
                 continue;
             }
-            let Some(head) = sector::verify(sector, segment.number, place) else {
-                return Err(damaged(segment, place, "a sector that was written does not verify"));
+            let Some(head) = sector::verify(sector, segment.number, sector_index) else {
+                return Err(damaged(segment, sector_index, "sector checksum mismatch"));
             };
             if head.batch > self.next_batch {
-                let what = format!(
-                    "batch {} is here, but batch {} is not there in full",
+                let reason = format!(
+                    "batch {} is present, but the earlier batch {} is incomplete",
                     head.batch, self.next_batch
                 );
-                return Err(damaged(segment, place, &what));
+                return Err(damaged(segment, sector_index, &reason));
             }
             count += 1;
         }
+
         let offset = u64::from(end) * SECTOR as u64;
         let torn = Torn { file: segment.path.clone(), offset, bytes: count * SECTOR as u64 };
         Ok((count > 0).then_some(torn))
     }
 
     fn rewrite_last_batch(&self) -> Result<(), OpenError> {
-        let Some((segment, place, count)) = &self.last_batch else { return Ok(()) };
-        let offset = u64::from(*place) * SECTOR as u64;
+        let Some((segment, sector_index, count)) = &self.last_batch else { return Ok(()) };
+        let offset = u64::from(*sector_index) * SECTOR as u64;
         let mut bytes = vec![0; *count as usize * SECTOR];
-        let again = segment.file.read_full_at(&mut bytes, offset).and_then(|read| {
+
+        let result = segment.file.read_full_at(&mut bytes, offset).and_then(|read| {
             segment.file.write_all_at(&bytes[..read], offset)?;
             segment.file.sync_data()
         });
-        again.map_err(|source| OpenError::Io { attempt: "make durable", path: segment.path.clone(), source })
+        result.map_err(|source| OpenError::Io { attempt: "sync", path: segment.path.clone(), source })
     }
 }
 
@@ -368,34 +383,37 @@ enum Read {
     Unfinished,
 }
 
-/// Reads the batch that starts at sector `place` into `stream`.
+/// Reads the batch that starts at sector `start` into `stream`.
 fn read_batch(
     segment: &Segment,
     sectors: &mut Sectors<'_>,
-    place: u32,
+    start: u32,
     stream: &mut Vec<u8>,
 ) -> Result<Read, OpenError> {
     stream.clear();
     let mut first: Option<sector::Head> = None;
     let mut previous: Option<sector::Head> = None;
-    for at in place.. {
-        let sector = sectors.at(at)?;
+
+    for index in start.. {
+        let sector = sectors.at(index)?;
         if !sector::is_written(sector, segment.life) {
             return Ok(Read::Unfinished);
         }
-        let Some(head) = sector::verify(sector, segment.number, at) else {
-            return Err(damaged(segment, at, "a sector that was written does not verify"));
+        let Some(head) = sector::verify(sector, segment.number, index) else {
+            return Err(damaged(segment, index, "sector checksum mismatch"));
         };
-        let fits = previous.is_none_or(|previous| {
+
+        let is_chained = previous.is_none_or(|previous| {
             (head.prev, head.batch, head.left + 1) == (previous.crc, previous.batch, previous.left)
         });
-        if !fits {
-            return Err(damaged(segment, at, "a sector does not follow the one before it"));
+        if !is_chained {
+            return Err(damaged(segment, index, "a sector is out of sequence"));
         }
+
         stream.extend_from_slice(sector::data(sector));
         let first = *first.get_or_insert(head);
         if head.left == 0 {
-            let count = at - place + 1;
+            let count = index - start + 1;
             return Ok(Read::Whole { batch: first.batch, prev: first.prev, crc: head.crc, count });
         }
         previous = Some(head);
@@ -403,10 +421,10 @@ fn read_batch(
     Ok(Read::Unfinished)
 }
 
-fn damaged(segment: &Segment, place: u32, what: &str) -> OpenError {
+fn damaged(segment: &Segment, sector_index: u32, reason: &str) -> OpenError {
     OpenError::Damaged {
         file: segment.path.clone(),
-        offset: u64::from(place) * SECTOR as u64,
-        what: what.to_owned(),
+        offset: u64::from(sector_index) * SECTOR as u64,
+        reason: reason.to_owned(),
     }
 }

@@ -7,9 +7,10 @@
 //! ```
 //!
 //! `crc` covers bytes 4 to 511 and is seeded with the segment's number and the sector's index, so
-//! sectors from the file's earlier lives, or moved ones, are never valid. `prev` is the crc of the
-//! previous sector of the log. `left` is the number of sectors that follow in the batch. `mark` is
-//! the last byte to be written and shows that the sector was written in this life of the file.
+//! sectors from the file's earlier generations, or moved ones, are never valid. `prev` is the crc
+//! of the previous sector of the log. `left` is the number of sectors that follow in the batch.
+//! `mark` is the last byte to be written and shows that the sector was written in this generation
+//! of the file.
 
 use crc32fast::Hasher;
 
@@ -19,9 +20,9 @@ pub(super) const HEAD: usize = 20;
 /// counts bytes of the stream from the start of the file.
 pub(super) const DATA: usize = SECTOR - HEAD - 1;
 
-/// One mark per life of a file: words of the extended Hamming code, which differ from each other
-/// and from zero in at least four bits. A flipped bit therefore cannot create a mark or turn one
-/// into another.
+/// One mark per generation of a file: words of the extended Hamming code, which differ from each
+/// other and from zero in at least four bits. A flipped bit therefore cannot create a mark or turn
+/// one into another.
 const MARKS: [u8; 15] =
     [0x0F, 0x33, 0x3C, 0x55, 0x5A, 0x66, 0x69, 0x96, 0x99, 0xA5, 0xAA, 0xC3, 0xCC, 0xF0, 0xFF];
 
@@ -37,39 +38,52 @@ pub(super) struct Head {
     pub left: u32,
 }
 
-/// Returns whether the sector was written in this life of the file. A short slice, at the end of
-/// the file, was not.
-pub(super) fn is_written(sector: &[u8], life: u8) -> bool {
-    sector.len() == SECTOR && is_mark(sector[SECTOR - 1], life)
+/// Returns whether the sector was written in this generation of the file. A short slice, at the end
+/// of the file, was not.
+pub(super) fn is_written(sector: &[u8], generation: u8) -> bool {
+    sector.len() == SECTOR && is_mark(sector[SECTOR - 1], generation)
 }
 
-/// Returns whether the byte is this life's mark. One flipped bit is tolerated, because no other
-/// mark and no unwritten byte is that close.
-pub(super) fn is_mark(byte: u8, life: u8) -> bool {
-    (byte ^ MARKS[usize::from(life)]).count_ones() <= 1
+/// Returns whether the byte is this generation's mark. One flipped bit is tolerated, because no
+/// other mark and no unwritten byte is that close.
+pub(super) fn is_mark(byte: u8, generation: u8) -> bool {
+    (byte ^ MARKS[usize::from(generation)]).count_ones() <= 1
 }
 
-/// Returns the sector's header, or `None` if the bytes were not sealed for this place.
-pub(super) fn verify(sector: &[u8], segment: u64, place: u32) -> Option<Head> {
+/// Returns the sector's header, or `None` if the bytes were not sealed for this position.
+pub(super) fn verify(sector: &[u8], segment: u64, sector_index: u32) -> Option<Head> {
     if sector.len() != SECTOR {
         return None;
     }
+
     let crc = u32_at(sector, 0);
-    let whole = crc == checksum(&sector[4..SECTOR - 1], segment, place);
-    whole.then(|| Head { crc, prev: u32_at(sector, 4), batch: u64_at(sector, 8), left: u32_at(sector, 16) })
+    let is_valid = crc == checksum(&sector[4..SECTOR - 1], segment, sector_index);
+    is_valid.then(|| Head {
+        crc,
+        prev: u32_at(sector, 4),
+        batch: u64_at(sector, 8),
+        left: u32_at(sector, 16),
+    })
 }
 
-/// Seals `bytes` as one batch that starts at sector `place` of a segment. `prev` is the crc before
-/// it. Returns the last crc.
-pub(super) fn seal(bytes: &mut [u8], segment: u64, life: u8, place: u32, batch: u64, mut prev: u32) -> u32 {
+/// Seals `bytes` as one batch that starts at sector `sector_index` of a segment. `prev` is the crc
+/// before it. Returns the last crc.
+pub(super) fn seal(
+    bytes: &mut [u8],
+    segment: u64,
+    generation: u8,
+    sector_index: u32,
+    batch: u64,
+    mut prev: u32,
+) -> u32 {
     let count = (bytes.len() / SECTOR) as u32;
     for (n, sector) in (0..count).zip(bytes.chunks_exact_mut(SECTOR)) {
         sector[4..8].copy_from_slice(&prev.to_le_bytes());
         sector[8..16].copy_from_slice(&batch.to_le_bytes());
         sector[16..20].copy_from_slice(&(count - 1 - n).to_le_bytes());
-        prev = checksum(&sector[4..SECTOR - 1], segment, place + n);
+        prev = checksum(&sector[4..SECTOR - 1], segment, sector_index + n);
         sector[..4].copy_from_slice(&prev.to_le_bytes());
-        sector[SECTOR - 1] = MARKS[usize::from(life)];
+        sector[SECTOR - 1] = MARKS[usize::from(generation)];
     }
     prev
 }
@@ -80,25 +94,25 @@ pub(super) fn data(sector: &[u8]) -> &[u8] {
 }
 
 /// Returns the position of a sector's first data byte.
-pub(super) fn position_of(place: u32) -> u64 {
-    u64::from(place) * DATA as u64
+pub(super) fn position_of(sector_index: u32) -> u64 {
+    u64::from(sector_index) * DATA as u64
 }
 
-fn checksum(bytes: &[u8], segment: u64, place: u32) -> u32 {
-    // A file never has the same segment number in two lives, so the seed differs from that of any
-    // old sector.
-    let seed = (segment as u32).wrapping_mul(0x9E37_79B1) ^ place;
+fn checksum(bytes: &[u8], segment: u64, sector_index: u32) -> u32 {
+    // A file never has the same segment number in two generations, so the seed differs from that of
+    // any old sector.
+    let seed = (segment as u32).wrapping_mul(0x9E37_79B1) ^ sector_index;
     let mut hasher = Hasher::new_with_initial(seed);
     hasher.update(bytes);
     hasher.finalize()
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a slice of four bytes"))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("a slice of four bytes"))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of eight bytes"))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("a slice of eight bytes"))
 }
 
 #[cfg(test)]
@@ -107,7 +121,7 @@ mod tests {
 
     /// The marks have the distance that recovery relies on.
     #[test]
-    fn marks_differ_in_four_bits_from_each_other_and_from_zero() {
+    fn marks_have_hamming_distance_of_four() {
         for (n, a) in MARKS.iter().enumerate() {
             assert!(a.count_ones() >= 4);
             for b in &MARKS[n + 1..] {
@@ -116,21 +130,27 @@ mod tests {
         }
     }
 
-    /// A sealed sector is valid only in its own place and unchanged. The mark alone tolerates one
-    /// flipped bit.
+    /// A sealed sector is valid only at its own position and unchanged. The mark alone tolerates
+    /// one flipped bit.
     #[test]
-    fn a_sector_verifies_only_untouched_and_in_its_place() {
+    fn sector_verifies_only_unchanged_at_its_position() {
         let mut bytes = vec![7; 2 * SECTOR];
         let last = seal(&mut bytes, 3, 2, 5, 40, 99);
+
         let head = verify(&bytes[..SECTOR], 3, 5).expect("sealed");
         assert_eq!((head.prev, head.batch, head.left), (99, 40, 1));
         let second = verify(&bytes[SECTOR..], 3, 6).expect("sealed");
         assert_eq!((second.prev, second.crc, second.left), (head.crc, last, 0));
         assert!(verify(&bytes[..SECTOR], 4, 5).is_none() && verify(&bytes[..SECTOR], 3, 6).is_none());
+
         for bit in 0..SECTOR * 8 {
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert!(is_written(&bytes[..SECTOR], 2));
-            assert!((0..LIVES).filter(|life| *life != 2).all(|life| !is_written(&bytes[..SECTOR], life)));
+            assert!(
+                (0..LIVES)
+                    .filter(|generation| *generation != 2)
+                    .all(|generation| !is_written(&bytes[..SECTOR], generation))
+            );
             assert_eq!(verify(&bytes[..SECTOR], 3, 5).is_some(), bit / 8 == SECTOR - 1);
             bytes[bit / 8] ^= 1 << (bit % 8);
         }

@@ -1,6 +1,6 @@
 //! A segment is one file of the log. Its first sector contains the segment's number and the file's
-//! current life. The other sectors contain batches, followed by zeros or the content of an earlier
-//! life.
+//! current generation. The other sectors contain batches, followed by zeros or the content of an
+//! earlier generation.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,38 +25,42 @@ impl Segment {
     /// Opens the file with this number and checks that its header matches.
     pub fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, OpenError> {
         let path = path(dir, number);
-        let attempt = |source| OpenError::Io { attempt: "read", path: path.clone(), source };
+        let io_error = |source| OpenError::Io { attempt: "read", path: path.clone(), source };
         let damaged =
-            |what: &str| OpenError::Damaged { file: path.clone(), offset: 0, what: what.to_owned() };
-        let file = disk.open(&path).map_err(attempt)?;
+            |reason: &str| OpenError::Damaged { file: path.clone(), offset: 0, reason: reason.to_owned() };
+
+        let file = disk.open(&path).map_err(io_error)?;
         let mut header = [0; SECTOR];
-        let read = file.read_full_at(&mut header, 0).map_err(attempt)?;
+        let read = file.read_full_at(&mut header, 0).map_err(io_error)?;
         if sector::verify(&header[..read], 0, 0).is_none() {
-            return Err(damaged("the segment's header does not verify"));
+            return Err(damaged("segment header checksum mismatch"));
         }
+
         let data = sector::data(&header);
         if data[..8] != *MAGIC {
-            return Err(damaged("the header is not that of a log segment"));
+            return Err(damaged("the file is not a log segment"));
         }
         let version = u32::from_le_bytes([data[8], data[9], data[10], data[11]]);
         if version != VERSION {
             return Err(OpenError::Version { file: path, found: version, known: VERSION });
         }
-        let life = data[20];
-        if data[12..20] != number.to_le_bytes() || life >= sector::LIVES {
-            return Err(damaged("the header is that of another segment"));
+
+        let generation = data[20];
+        if data[12..20] != number.to_le_bytes() || generation >= sector::LIVES {
+            return Err(damaged("the header belongs to another segment"));
         }
-        Ok(Segment { number, life, path, file })
+        Ok(Segment { number, life: generation, path, file })
     }
 
     /// Returns the first sector of a segment.
-    pub fn header(number: u64, life: u8) -> [u8; SECTOR] {
+    pub fn header(number: u64, generation: u8) -> [u8; SECTOR] {
         let mut header = [0; SECTOR];
         let data = &mut header[sector::HEAD..];
         data[..8].copy_from_slice(MAGIC);
         data[8..12].copy_from_slice(&VERSION.to_le_bytes());
         data[12..20].copy_from_slice(&number.to_le_bytes());
-        data[20] = life;
+        data[20] = generation;
+
         sector::seal(&mut header, 0, 0, 0, 0, 0);
         header
     }
@@ -66,30 +70,32 @@ impl Segment {
         Ok((self.file.size()? / SECTOR as u64) as u32)
     }
 
-    /// Appends `length` bytes of the segment's stream, starting at `position`, to `into`.
+    /// Appends `length` bytes of the segment's stream, starting at `position`, to `output`.
     ///
     /// # Errors
     /// `InvalidData` with the file and offset if a sector is invalid.
-    pub fn read_stream(&self, position: u64, length: usize, into: &mut Vec<u8>) -> io::Result<()> {
+    pub fn read_stream(&self, position: u64, length: usize, output: &mut Vec<u8>) -> io::Result<()> {
         if length == 0 {
             return Ok(());
         }
+
         let first = position / DATA as u64;
         let end = (position + length as u64).div_ceil(DATA as u64);
         let mut bytes = vec![0; (end - first) as usize * SECTOR];
         let read = self.file.read_full_at(&mut bytes, first * SECTOR as u64)?;
         bytes.truncate(read);
+
         let mut skip = (position % DATA as u64) as usize;
         let mut left = length;
-        for place in first..end {
-            let at = (place - first) as usize * SECTOR;
-            let sector = bytes.get(at..at + SECTOR).unwrap_or_default();
-            if sector::verify(sector, self.number, place as u32).is_none() {
-                return Err(self.unreadable(place));
+        for sector_index in first..end {
+            let offset = (sector_index - first) as usize * SECTOR;
+            let sector = bytes.get(offset..offset + SECTOR).unwrap_or_default();
+            if sector::verify(sector, self.number, sector_index as u32).is_none() {
+                return Err(self.unreadable(sector_index));
             }
             let data = &sector::data(sector)[skip..];
             let data = &data[..left.min(data.len())];
-            into.extend_from_slice(data);
+            output.extend_from_slice(data);
             left -= data.len();
             skip = 0;
         }
@@ -97,11 +103,11 @@ impl Segment {
     }
 
     /// Builds the error for a sector that was valid when it was written.
-    pub fn unreadable(&self, place: u64) -> io::Error {
+    pub fn unreadable(&self, sector_index: u64) -> io::Error {
         let text = format!(
-            "the log file {} does not verify at byte {}: replace this member, its disk can no longer be trusted",
+            "the log file {} is corrupt at byte {}; replace this member, as its disk can no longer be trusted",
             self.path.display(),
-            place * SECTOR as u64
+            sector_index * SECTOR as u64
         );
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
@@ -128,20 +134,22 @@ impl Sectors<'_> {
         self.size.div_ceil(SECTOR as u64) as u32
     }
 
-    /// Returns the sector at `place`; shorter or empty at the end of the file.
-    pub fn at(&mut self, place: u32) -> Result<&[u8], OpenError> {
-        let from = u64::from(place) * SECTOR as u64;
+    /// Returns the sector at `sector_index`; shorter or empty at the end of the file.
+    pub fn at(&mut self, sector_index: u32) -> Result<&[u8], OpenError> {
+        let from = u64::from(sector_index) * SECTOR as u64;
         if from >= self.size {
             return Ok(&[]);
         }
-        let held = self.begin..self.begin + self.piece.len() as u64;
-        if !held.contains(&from) {
+
+        let buffered = self.begin..self.begin + self.piece.len() as u64;
+        if !buffered.contains(&from) {
             self.piece.resize(PIECE_BYTES.min(self.size - from) as usize, 0);
             self.begin = from;
             let read = self.segment.file.read_full_at(&mut self.piece, from);
             let read = read.map_err(|source| unread(self.segment, source))?;
             self.piece.truncate(read);
         }
+
         let from = (from - self.begin) as usize;
         Ok(&self.piece[from..self.piece.len().min(from + SECTOR)])
     }
@@ -170,7 +178,7 @@ mod tests {
 
     /// A file of a later format, or with another segment's name, is refused with that reason.
     #[test]
-    fn a_foreign_header_is_refused() {
+    fn foreign_segment_header_is_rejected() {
         let disk = FakeDisk::default();
         let file = disk.create(&path(Path::new("/d"), 7)).unwrap();
         file.write_all_at(&Segment::header(7, 3), 0).unwrap();
@@ -182,10 +190,10 @@ mod tests {
         sector::seal(&mut header, 0, 0, 0, 0, 0);
         file.write_all_at(&header, 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
-        assert!(error.contains("has format 2, this program reads format 1"), "{error}");
+        assert!(error.contains("has format 2, but this version supports format 1"), "{error}");
 
         file.write_all_at(&Segment::header(8, 3), 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
-        assert!(error.contains("that of another segment"), "{error}");
+        assert!(error.contains("belongs to another segment"), "{error}");
     }
 }

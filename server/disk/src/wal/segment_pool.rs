@@ -3,7 +3,7 @@
 //! Overwriting zeros that are already on disk makes an fdatasync 20 to 40 % cheaper than extending
 //! a file, but writing zeros must not delay a log write. So a separate thread prepares the next
 //! file as soon as a segment is begun. Purged files are reused without clearing them: the mark of
-//! the next life distinguishes old sectors from new ones.
+//! the next generation distinguishes old sectors from new ones.
 //!
 //! A file gets its final name only when its content is durable, and is used only when its name is.
 
@@ -43,7 +43,7 @@ enum Job {
 }
 
 impl SegmentPool {
-    /// Starts the stock. `next_number` must never have been used; `ready` is a prepared segment
+    /// Starts the pool. `next_number` must never have been used; `ready` is a prepared segment
     /// that recovery found.
     pub fn open(
         disk: Arc<dyn Disk>,
@@ -52,7 +52,7 @@ impl SegmentPool {
         next_number: u64,
         ready: Option<Segment>,
     ) -> io::Result<SegmentPool> {
-        let keeper = SegmentPreparer {
+        let preparer = SegmentPreparer {
             disk,
             dir,
             reused_bytes_min: options.segment_bytes.min(USUAL_BYTES),
@@ -60,12 +60,13 @@ impl SegmentPool {
             spares: Vec::new(),
             observer: options.observer.clone(),
         };
-        let hands = match options.workers {
-            Workers::Caller | Workers::Hand => PoolWorker::Caller(keeper),
-            Workers::Threads => keeper.spawn()?,
+
+        let worker = match options.workers {
+            Workers::Caller | Workers::Hand => PoolWorker::Caller(preparer),
+            Workers::Threads => preparer.spawn()?,
         };
         let requested = ready.is_some();
-        Ok(SegmentPool { hands, next_number, ready: ready.map(Ok), requested })
+        Ok(SegmentPool { hands: worker, next_number, ready: ready.map(Ok), requested })
     }
 
     /// Requests the next segment, unless that was done already.
@@ -73,11 +74,13 @@ impl SegmentPool {
         if self.requested {
             return;
         }
+
         self.requested = true;
         let number = self.next_number;
         self.next_number += 1;
+
         match &mut self.hands {
-            PoolWorker::Caller(keeper) => self.ready = Some(keeper.prepare(number, bytes)),
+            PoolWorker::Caller(preparer) => self.ready = Some(preparer.prepare(number, bytes)),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
                     // If the thread is gone, taking the segment will show it.
@@ -104,10 +107,10 @@ impl SegmentPool {
     /// Takes the next segment, waiting for it if necessary. If preparing it had failed, tries once
     /// more, as there may be space now.
     pub fn take(&mut self, bytes: u64) -> io::Result<Segment> {
-        let ahead = self.requested;
+        let was_requested = self.requested;
         self.request(bytes);
         match self.receive() {
-            Err(_) if ahead => {
+            Err(_) if was_requested => {
                 self.request(bytes);
                 self.receive()
             }
@@ -128,8 +131,9 @@ impl SegmentPool {
         if segments.is_empty() {
             return;
         }
+
         match &mut self.hands {
-            PoolWorker::Caller(keeper) => keeper.retire(segments),
+            PoolWorker::Caller(preparer) => preparer.retire(segments),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
                     // If this fails, the next start finds the files.
@@ -144,6 +148,7 @@ impl SegmentPool {
         if let Some(ready) = self.ready.take() {
             return ready;
         }
+
         match &self.hands {
             PoolWorker::Caller(_) => Err(io::Error::other("no log segment was prepared")),
             PoolWorker::Thread { prepared, .. } => prepared
@@ -172,7 +177,7 @@ struct SegmentPreparer {
     /// Smaller files are not worth keeping.
     reused_bytes_min: u64,
     spares_max: usize,
-    /// Purged files, each with its current life.
+    /// Purged files, each with its current generation.
     spares: Vec<(PathBuf, u8)>,
     observer: Observer,
 }
@@ -183,10 +188,10 @@ const ZEROS: usize = 256 << 10;
 
 impl SegmentPreparer {
     fn spawn(mut self) -> io::Result<PoolWorker> {
-        let (jobs, todo) = channel();
+        let (jobs, receiver) = channel();
         let (done, prepared) = channel();
         let work = move || {
-            for job in todo {
+            for job in receiver {
                 match job {
                     Job::Retire(segments) => self.retire(segments),
                     Job::Prepare { number, bytes } => {
@@ -197,17 +202,19 @@ impl SegmentPreparer {
                 }
             }
         };
+
         let thread = background::start("wal-segments", work)?;
         Ok(PoolWorker::Thread { jobs: Some(jobs), prepared, thread: Some(thread) })
     }
 
     fn prepare(&mut self, number: u64, bytes: u64) -> Prepared {
-        let (from, life) = match self.spares.pop() {
-            Some((path, life)) => (path, life + 1),
+        let (from, generation) = match self.spares.pop() {
+            Some((path, generation)) => (path, generation + 1),
             None => (self.dir.join(format!("{number:020}.new")), 0),
         };
-        let made = self.make(&from, number, life, bytes);
-        made.map_err(|error| {
+
+        let result = self.make(&from, number, generation, bytes);
+        result.map_err(|error| {
             let _ = self.disk.remove(&from);
             let text = format!("could not prepare log segment {number} in {}: {error}", self.dir.display());
             self.observer.notify(WalEvent::Trouble(&text));
@@ -215,9 +222,9 @@ impl SegmentPreparer {
         })
     }
 
-    fn make(&self, from: &Path, number: u64, life: u8, bytes: u64) -> Prepared {
-        let file = if life == 0 { self.disk.create(from)? } else { self.disk.open(from)? };
-        if life == 0 {
+    fn make(&self, from: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
+        let file = if generation == 0 { self.disk.create(from)? } else { self.disk.open(from)? };
+        if generation == 0 {
             let zeros = vec![0; ZEROS.min(bytes as usize)];
             let mut filled = 0;
             while filled < bytes {
@@ -227,12 +234,14 @@ impl SegmentPreparer {
                 filled += count;
             }
         }
-        file.write_all_at(&Segment::header(number, life), 0)?;
+
+        file.write_all_at(&Segment::header(number, generation), 0)?;
         file.sync_data()?;
+
         let path = segment::path(&self.dir, number);
         self.disk.rename(from, &path)?;
         self.disk.sync_dir(&self.dir)?;
-        Ok(Segment { number, life, path, file })
+        Ok(Segment { number, life: generation, path, file })
     }
 
     /// Releases segments, oldest first and each durably, so that a power cut cannot leave a gap in
@@ -242,7 +251,7 @@ impl SegmentPreparer {
             let number = segment.number;
             let path = segment.path.clone();
             if let Err(error) = self.retire_one(segment) {
-                let text = format!("could not give up the purged log file {}: {error}", path.display());
+                let text = format!("could not release the purged log file {}: {error}", path.display());
                 self.observer.notify(WalEvent::Trouble(&text));
                 return;
             }
@@ -264,6 +273,7 @@ impl SegmentPreparer {
             self.disk.remove(&path)?;
             return self.disk.sync_dir(&self.dir);
         };
+
         let spare = path.with_extension("spare");
         self.disk.rename(&path, &spare)?;
         // The old name must be durably gone before the content changes. Otherwise it could reappear

@@ -137,15 +137,23 @@ impl State {
     fn append(&mut self, entries: &[(LogId, Bytes)]) -> io::Result<()> {
         let follows = |pair: &[(LogId, Bytes)]| pair[0].0.index.checked_add(1) == Some(pair[1].0.index);
         if let Some((id, _)) = entries.iter().find(|(_, payload)| payload.len() > PAYLOAD_BYTES_MAX) {
-            return Err(invalid(format!("entry {} is longer than {PAYLOAD_BYTES_MAX} bytes", id.index)));
+            return Err(invalid(format!(
+                "entry {} exceeds the maximum of {PAYLOAD_BYTES_MAX} bytes",
+                id.index
+            )));
         }
+
         let Some((first, _)) = entries.first() else { return Ok(()) };
         let in_order =
             entries.windows(2).all(follows) && entries.last().is_none_or(|(id, _)| id.index < u64::MAX);
         if !in_order || !self.extent.takes(first.index) {
             let end = self.extent.end();
-            return Err(invalid(format!("entries from {} do not follow on: next is {end}", first.index)));
+            return Err(invalid(format!(
+                "entries starting at {} are not consecutive; expected index {end}",
+                first.index
+            )));
         }
+
         for (id, payload) in entries {
             self.extent.append(*id);
             self.tail.push(*id, payload.clone());
@@ -160,6 +168,7 @@ impl State {
         if range.start >= range.end {
             return (Vec::new(), recent);
         }
+
         let tail_first = self.tail.first().unwrap_or(self.extent.end());
         let spans = self.map.spans(range.start..range.end.min(tail_first), bytes_max);
         let reached = spans.last().map_or(range.start, Span::end);
@@ -178,6 +187,7 @@ impl State {
             }
             self.map.apply(change, base);
         }
+
         if self.truncations_ahead == 0 {
             self.tail.evict(self.tail_bytes_max, self.map.end());
         }
@@ -185,8 +195,8 @@ impl State {
 }
 
 impl Shared {
-    pub fn new(book: State) -> Shared {
-        Shared { book: Mutex::new(book), wake: Condvar::new() }
+    pub fn new(state: State) -> Shared {
+        Shared { book: Mutex::new(state), wake: Condvar::new() }
     }
 
     pub fn book(&self) -> MutexGuard<'_, State> {
@@ -196,18 +206,19 @@ impl Shared {
     /// Appends without waking the writer. Returns true if the writer is asleep and no other caller
     /// was told so.
     pub fn append(&self, entries: Vec<(LogId, Bytes)>, done: Done) -> bool {
-        let mut book = self.book.lock();
-        let refused = match &book.stopped {
+        let mut state = self.book.lock();
+        let result = match &state.stopped {
             Some(stopped) => Err(stopped.error()),
-            None => book.append(&entries),
+            None => state.append(&entries),
         };
-        if let Err(error) = refused {
-            drop(book);
+        if let Err(error) = result {
+            drop(state);
             done(Err(error));
             return false;
         }
-        book.queue.push(Work::Append { entries, done });
-        book.writer_waits && !std::mem::replace(&mut book.wake_promised, true)
+
+        state.queue.push(Work::Append { entries, done });
+        state.writer_waits && !std::mem::replace(&mut state.wake_promised, true)
     }
 
     /// Wakes the writer for what was appended.
@@ -216,55 +227,56 @@ impl Shared {
     }
 
     pub fn save_vote(&self, vote: Vote, done: Done) {
-        let mut book = self.book.lock();
-        if let Some(stopped) = &book.stopped {
+        let mut state = self.book.lock();
+        if let Some(stopped) = &state.stopped {
             let error = stopped.error();
-            drop(book);
+            drop(state);
             return done(Err(error));
         }
-        book.vote = Some(vote);
-        self.queue(book, Work::Vote { vote, done });
+
+        state.vote = Some(vote);
+        self.queue(state, Work::Vote { vote, done });
     }
 
     pub fn truncate_after(&self, index: Option<u64>) {
-        let mut book = self.book.lock();
-        if let Some(last) = book.extent.last_after_truncation(index) {
-            book.extent.truncate(last);
-            book.tail.truncate(last);
-            book.truncations_ahead += 1;
-            self.queue(book, Work::Truncate(last));
+        let mut state = self.book.lock();
+        if let Some(last) = state.extent.last_after_truncation(index) {
+            state.extent.truncate(last);
+            state.tail.truncate(last);
+            state.truncations_ahead += 1;
+            self.queue(state, Work::Truncate(last));
         }
     }
 
     pub fn purge(&self, upto: LogId) {
-        let mut book = self.book.lock();
-        if book.extent.purge(upto) {
-            let evicted = book.tail.purge(upto.index);
-            self.queue(book, Work::Purge { upto, evicted });
+        let mut state = self.book.lock();
+        if state.extent.purge(upto) {
+            let evicted = state.tail.purge(upto.index);
+            self.queue(state, Work::Purge { upto, evicted });
         }
     }
 
     pub fn save_committed(&self, committed: Option<LogId>) {
-        let mut book = self.book.lock();
-        if book.committed != committed {
-            book.committed = committed;
-            book.committed_unsaved = true;
+        let mut state = self.book.lock();
+        if state.committed != committed {
+            state.committed = committed;
+            state.committed_unsaved = true;
         }
     }
 
     /// Refuses all later writes.
     pub fn stop(&self, stopped: Stopped) {
-        let mut book = self.book.lock();
-        book.stopped = Some(stopped);
-        book.committed_unsaved = false;
+        let mut state = self.book.lock();
+        state.stopped = Some(stopped);
+        state.committed_unsaved = false;
     }
 
     /// Lets the writer finish the queue and end. Later writes are refused.
     pub fn close(&self) {
-        let mut book = self.book.lock();
+        let mut state = self.book.lock();
         let text = "the log is closed".to_owned();
-        book.stopped.get_or_insert(Stopped { kind: io::ErrorKind::BrokenPipe, text });
-        book.closing = true;
+        state.stopped.get_or_insert(Stopped { kind: io::ErrorKind::BrokenPipe, text });
+        state.closing = true;
         self.wake.notify_one();
     }
 
@@ -273,60 +285,59 @@ impl Shared {
     }
 
     /// Takes the whole queue without waiting, or `None` if it is empty. Reuses the memory of
-    /// `emptied`.
-    pub fn take(&self, emptied: &mut Vec<Work>) -> Option<WriteBatch> {
-        take(&mut self.book.lock(), emptied)
+    /// `spare`.
+    pub fn take(&self, spare: &mut Vec<Work>) -> Option<WriteBatch> {
+        take(&mut self.book.lock(), spare)
     }
 
     /// Waits for work and takes the whole queue; `None` once the log is closed and everything has
     /// been taken.
-    pub fn wait(&self, emptied: &mut Vec<Work>) -> Option<WriteBatch> {
-        let mut book = self.book.lock();
+    pub fn wait(&self, spare: &mut Vec<Work>) -> Option<WriteBatch> {
+        let mut state = self.book.lock();
         loop {
-            if let Some(taken) = take(&mut book, emptied) {
-                return Some(taken);
+            if let Some(batch) = take(&mut state, spare) {
+                return Some(batch);
             }
-            if book.closing {
+            if state.closing {
                 return None;
             }
-            book.writer_waits = true;
-            self.wake.wait(&mut book);
-            book.writer_waits = false;
+
+            state.writer_waits = true;
+            self.wake.wait(&mut state);
+            state.writer_waits = false;
         }
     }
 
-    fn queue(&self, mut book: MutexGuard<'_, State>, work: Work) {
+    fn queue(&self, mut state: MutexGuard<'_, State>, work: Work) {
         // Appends and votes have already been refused. The other changes have no caller to inform.
-        if book.stopped.is_some() {
+        if state.stopped.is_some() {
             return;
         }
-        book.queue.push(work);
-        self.wake_writer(book);
+        state.queue.push(work);
+        self.wake_writer(state);
     }
 
-    /// Unlocks first: a thread that is woken by the holder of the lock may be given the lock with it,
-    /// and all others then wait until that thread runs.
-    fn wake_writer(&self, mut book: MutexGuard<'_, State>) {
-        book.wake_promised = false;
-        let waits = std::mem::take(&mut book.writer_waits);
-        drop(book);
-        if waits {
+    /// Unlocks first: a thread that is woken by the holder of the lock may be given the lock with
+    /// it, and all others then wait until that thread runs.
+    fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
+        state.wake_promised = false;
+        let asleep = std::mem::take(&mut state.writer_waits);
+        drop(state);
+        if asleep {
             self.wake.notify_one();
         }
     }
 }
 
-fn take(book: &mut State, emptied: &mut Vec<Work>) -> Option<WriteBatch> {
-    book.writing = book.has_work();
-    if !book.writing {
+fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
+    state.writing = state.has_work();
+    if !state.writing {
         return None;
     }
-    let committed = book.committed_unsaved;
-    let work = std::mem::replace(&mut book.queue, std::mem::take(emptied));
-    if committed {
-        book.committed_unsaved = false;
-    }
-    Some(WriteBatch { work, committed: committed.then_some(book.committed) })
+
+    let work = std::mem::replace(&mut state.queue, std::mem::take(spare));
+    let committed = std::mem::take(&mut state.committed_unsaved).then_some(state.committed);
+    Some(WriteBatch { work, committed })
 }
 
 fn invalid(text: String) -> io::Error {

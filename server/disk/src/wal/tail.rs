@@ -53,17 +53,18 @@ impl Tail {
 
     /// Copies the entries of a range that starts in the tail: at least one, up to `bytes_max` of
     /// payload.
-    pub fn read(&self, range: Range<u64>, bytes_max: u64, into: &mut Vec<(LogId, Bytes)>) {
+    pub fn read(&self, range: Range<u64>, bytes_max: u64, output: &mut Vec<(LogId, Bytes)>) {
         let Some(first) = self.first() else { return };
         let mut bytes = 0;
         let skip = range.start.saturating_sub(first) as usize;
         let count = range.end.saturating_sub(range.start.max(first)) as usize;
+
         for (id, payload) in self.entries.iter().skip(skip).take(count) {
             bytes += payload.len() as u64;
-            if bytes > bytes_max && !into.is_empty() {
+            if bytes > bytes_max && !output.is_empty() {
                 return;
             }
-            into.push((*id, payload.clone()));
+            output.push((*id, payload.clone()));
         }
     }
 

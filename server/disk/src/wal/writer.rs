@@ -22,7 +22,7 @@ use super::{LogId, Observer, WalEvent, WalOptions};
 
 /// Number of sectors by which a segment may grow while the next one is being prepared.
 const GROWTH_SECTORS_MAX: u32 = (USUAL_BYTES / SECTOR as u64) as u32;
-/// Number of segments from which on new ones are larger than usual.
+/// Number of segments after which the size of new ones doubles.
 const USUAL_SEGMENTS: usize = 8;
 
 pub(super) struct Writer {
@@ -33,7 +33,7 @@ pub(super) struct Writer {
     /// Number of the next batch, and crc of the last written sector.
     next_batch: u64,
     chain: u32,
-    /// State after everything written, without the batch being built.
+    /// State including the batch being built, and state without it.
     standing: LogMetadata,
     standing_before: LogMetadata,
     batch: Batch,
@@ -78,9 +78,9 @@ struct Written {
 }
 
 impl Writer {
-    pub fn new(start: Start, stock: SegmentPool, options: &WalOptions) -> Writer {
+    pub fn new(start: Start, pool: SegmentPool, options: &WalOptions) -> Writer {
         Writer {
-            stock,
+            stock: pool,
             active: start.active,
             segments: 0,
             next_batch: start.next_batch,
@@ -102,15 +102,15 @@ impl Writer {
 
     /// Writes until the log is closed.
     pub fn run(mut self, shared: &Shared) {
-        while let Some(taken) = shared.wait(&mut self.emptied) {
-            self.write(taken, shared);
+        while let Some(batch) = shared.wait(&mut self.emptied) {
+            self.write(batch, shared);
         }
     }
 
     /// Writes the current queue.
     pub fn run_once(&mut self, shared: &Shared) {
-        while let Some(taken) = shared.take(&mut self.emptied) {
-            self.write(taken, shared);
+        while let Some(batch) = shared.take(&mut self.emptied) {
+            self.write(batch, shared);
         }
     }
 
@@ -124,8 +124,8 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, taken: WriteBatch, shared: &Shared) {
-        let WriteBatch { mut work, committed } = taken;
+    fn write(&mut self, batch: WriteBatch, shared: &Shared) {
+        let WriteBatch { mut work, committed } = batch;
         for work in work.drain(..) {
             self.encode(work, shared);
         }
@@ -133,7 +133,8 @@ impl Writer {
             self.standing.committed = committed;
             self.batch.committed(committed);
         }
-        // All waiting callers have been told of a failure.
+
+        // All waiting callers have been notified of a failure.
         let _ = self.commit(shared);
         self.emptied = work;
     }
@@ -145,6 +146,7 @@ impl Writer {
             }
             return;
         }
+
         match work {
             Work::Append { entries, done } => match self.encode_entries(&entries, shared) {
                 Ok(()) => self.finished.push(done),
@@ -177,6 +179,7 @@ impl Writer {
             if self.batch.len() >= self.batch_bytes_max {
                 self.commit(shared)?;
             }
+
             let position = self.batch.entry(*id, payload);
             self.changes.push(Change::Placed { index: id.index, position });
             self.standing.last = Some(*id);
@@ -190,6 +193,7 @@ impl Writer {
         if let Some(failed) = &self.failed {
             return Err(failed.error());
         }
+
         if !self.batch.is_empty() {
             match self.put() {
                 Ok(written) => self.settle(written, shared),
@@ -199,6 +203,8 @@ impl Writer {
         for done in self.finished.drain(..) {
             done(Ok(()));
         }
+
+        // Prepare the next segment ahead of time.
         if self.active.is_some() {
             self.stock.request(self.next_bytes());
         }
@@ -206,30 +212,32 @@ impl Writer {
     }
 
     fn put(&mut self) -> io::Result<Written> {
-        let began = Instant::now();
+        let started = Instant::now();
         let sectors = self.batch.sectors();
-        let room = self.active.as_ref().is_some_and(|active| {
+        let fits = self.active.as_ref().is_some_and(|active| {
             active.takes(sectors) || active.can_grow(sectors) && self.stock.is_preparing()
         });
-        let begun = if room { None } else { Some(self.begin_segment()?) };
-        let active = self.active.as_mut().expect("a segment was begun if there was none");
-        let Segment { number, life, .. } = &*active.segment;
+        let new_segment = if fits { None } else { Some(self.begin_segment()?) };
+
+        let active = self.active.as_mut().expect("there is an active segment");
+        let Segment { number, life: generation, .. } = &*active.segment;
         let bytes = self.batch.finish();
-        let chain = sector::seal(bytes, *number, *life, active.end, self.next_batch, self.chain);
+        let last_crc = sector::seal(bytes, *number, *generation, active.end, self.next_batch, self.chain);
         active.appender.write(bytes, u64::from(active.end) * SECTOR as u64)?;
-        let wrote = Instant::now();
+        let written_at = Instant::now();
         active.appender.sync()?;
 
-        let checkpoint = u32::from(begun.is_some());
+        let checkpoint = u32::from(new_segment.is_some());
         let position = sector::position_of(active.end + checkpoint) as u32;
         active.end += (bytes.len() / SECTOR) as u32;
-        self.chain = chain;
+        self.chain = last_crc;
         self.next_batch += 1;
         self.standing_before = self.standing;
+
         let bytes = bytes.len() as u64;
-        let write = wrote - began;
-        let sync = wrote.elapsed();
-        Ok(Written { begun, position, bytes, write, sync })
+        let write = written_at - started;
+        let sync = written_at.elapsed();
+        Ok(Written { begun: new_segment, position, bytes, write, sync })
     }
 
     /// Continues in the next segment, which the current batch opens.
@@ -249,34 +257,38 @@ impl Writer {
     }
 
     fn settle(&mut self, written: Written, shared: &Shared) {
-        let Written { begun, position: base, bytes, write, sync } = written;
+        let Written { begun: new_segment, position: base, bytes, write, sync } = written;
         let entries = std::mem::take(&mut self.entries);
-        if let Some(segment) = &begun {
+        if let Some(segment) = &new_segment {
             self.observer.notify(WalEvent::SegmentBegun { number: segment.number });
         }
+
         let released = {
-            let mut book = shared.book();
-            if let Some(segment) = begun {
-                book.map.begin(segment);
+            let mut state = shared.book();
+            if let Some(segment) = new_segment {
+                state.map.begin(segment);
             }
-            book.settle(self.changes.drain(..), base);
-            let released = book.map.release();
-            self.segments = book.map.segments();
+            state.settle(self.changes.drain(..), base);
+            let released = state.map.release();
+            self.segments = state.map.segments();
             released
         };
+
         self.batch.clear();
         self.stock.retire(released);
         self.observer.notify(WalEvent::Synced { entries, bytes, write, sync });
     }
 
     fn fail(&mut self, error: io::Error, shared: &Shared) -> io::Error {
-        let text = format!("the log is broken, restart this member to recover what is on its disk: {error}");
+        let text = format!("the log has failed: {error}; restart this member to recover it from disk");
         self.observer.notify(WalEvent::Broken(&text));
+
         let stopped = Stopped { kind: error.kind(), text };
         shared.stop(stopped.clone());
         for done in self.finished.drain(..) {
             done(Err(stopped.error()));
         }
+
         let error = stopped.error();
         self.failed = Some(stopped);
         error

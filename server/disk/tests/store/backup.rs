@@ -8,7 +8,7 @@ use tenure_disk::backup::{self, Item, ReadError, Reader, Summary};
 use tenure_disk::store::{Store, StoreOptions};
 use tenure_state::{Place, Write};
 
-const HEAD: &[u8] = b"said by whoever wrote it";
+const HEAD: &[u8] = b"opaque header";
 const MAGIC: &[u8] = b"TENURE BACKUP 1\n";
 
 fn place(main: i64) -> Place {
@@ -19,6 +19,7 @@ fn place(main: i64) -> Place {
 fn written(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+
     let mut items = Vec::new();
     for main in 2..2 + records {
         let bytes = Bytes::from(vec![main as u8; record_bytes]);
@@ -32,6 +33,7 @@ fn written(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
         store.write(vec![Write::Meta { key, value: Some(value) }], Bytes::from_static(b"2")).unwrap();
     }
     store.settled().wait().unwrap();
+
     let mut file = Vec::new();
     let send = |piece: Bytes| {
         file.extend_from_slice(&piece);
@@ -44,7 +46,7 @@ fn written(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
 fn read(file: &[u8]) -> Result<(Bytes, Vec<Item>, Summary), ReadError> {
     let mut reader = Reader::open(file)?;
     let items = reader.by_ref().collect::<Result<Vec<_>, _>>()?;
-    Ok((reader.head().clone(), items, reader.summary().expect("no error, so it was whole").clone()))
+    Ok((reader.head().clone(), items, reader.summary().expect("a complete backup has a summary").clone()))
 }
 
 /// Returns a file of these frames with a correct checksum, as the writer appends it.
@@ -55,6 +57,7 @@ fn sealed(frames: &[Frame<'_>]) -> Vec<u8> {
         file.push(*kind);
         file.extend_from_slice(body);
     }
+
     file.resize(file.len().next_multiple_of(512), 0);
     let digest = Sha256::digest(&file);
     file.extend_from_slice(&digest);
@@ -69,94 +72,98 @@ fn refusal(file: &[u8]) -> String {
 }
 
 #[test]
-fn reads_back_what_was_written() {
+fn backup_round_trips() {
     for (records, record_bytes) in [(0, 0), (1, 0), (9, 10), (40, 30_000), (2, 3 << 20)] {
         let (file, items) = written(records, record_bytes);
-        let (head, found, whole) = read(&file).unwrap();
+        let (head, found, summary) = read(&file).unwrap();
         assert_eq!((head.as_ref(), found), (HEAD, items));
-        assert_eq!((whole.records, whole.pairs, whole.size), (records as u64, 3, file.len() as u64));
-        assert_eq!(whole.sha256, file[file.len() - 32..]);
-        assert_eq!(file.len() % 512, 32, "etcdctl looks at the size");
+        assert_eq!((summary.records, summary.pairs, summary.size), (records as u64, 3, file.len() as u64));
+        assert_eq!(summary.sha256, file[file.len() - 32..]);
+        assert_eq!(file.len() % 512, 32, "etcdctl checks the size");
     }
 }
 
 #[test]
-fn every_flipped_bit_is_noticed() {
+fn every_flipped_bit_is_detected() {
     let (mut file, _) = written(9, 10);
-    for at in 0..file.len() {
+    for index in 0..file.len() {
         for bit in [1, 1 << 7] {
-            file[at] ^= bit;
+            file[index] ^= bit;
             match read(&file) {
                 Err(ReadError::Foreign) => {
-                    assert!(at < MAGIC.len(), "byte {at} does not say whose file it is")
+                    assert!(index < MAGIC.len(), "byte {index} is not part of the magic")
                 }
                 Err(ReadError::Damaged { offset, .. }) => {
-                    assert!(offset <= file.len() as u64, "byte {at}: {offset} lies outside")
+                    assert!(offset <= file.len() as u64, "byte {index}: {offset} lies outside")
                 }
-                other => panic!("byte {at} was flipped and nobody noticed: {other:?}"),
+                other => panic!("a flip in byte {index} was not detected: {other:?}"),
             }
-            file[at] ^= bit;
+            file[index] ^= bit;
         }
     }
+
     read(&file).unwrap();
 }
 
 #[test]
-fn every_cut_is_noticed() {
+fn every_truncation_is_detected() {
     let (file, _) = written(9, 10);
     for length in 0..file.len() {
         match read(&file[..length]) {
             Err(ReadError::Foreign) => assert!(length < MAGIC.len()),
             Err(ReadError::Damaged { offset, .. }) => {
-                assert_eq!(offset, length as u64, "it knows where it ended")
+                assert_eq!(offset, length as u64, "the error has the offset of the truncation")
             }
-            other => panic!("cut at {length} and nobody noticed: {other:?}"),
+            other => panic!("truncation at {length} was not detected: {other:?}"),
         }
     }
 }
 
 /// Invalid content with a correct checksum.
 #[test]
-fn sealed_nonsense_is_refused_with_its_reason() {
+fn invalid_content_with_valid_checksum_is_rejected() {
     let record = |main: i64| [&place(main).encode()[..], &1u32.to_be_bytes(), b"x"].concat();
     let end = |records: u64, pairs: u64| [records.to_be_bytes(), pairs.to_be_bytes()].concat();
     let three = record(3);
     let two = record(2);
     let long = [&place(2).encode()[..], &9u32.to_be_bytes(), b"x"].concat();
     let pair = |key: &[u8]| [&(key.len() as u32).to_be_bytes()[..], key, &0u32.to_be_bytes()].concat();
+
     let cases: [(&[Frame<'_>], &str); 11] = [
-        (&[(2, &two), (4, &end(1, 0))], "there is no head"),
+        (&[(2, &two), (4, &end(1, 0))], "the header frame is missing"),
         (&[(1, b""), (4, &end(1, 0))], "0 records and 0 pairs were read"),
-        (&[(1, b""), (2, &three), (2, &two), (4, &end(2, 0))], "does not follow the one before"),
-        (&[(1, b""), (2, &two), (2, &two), (4, &end(2, 0))], "does not follow the one before"),
-        (&[(1, b""), (3, &pair(b"b")), (3, &pair(b"a")), (4, &end(0, 2))], "does not follow the one before"),
-        (&[(1, b""), (3, &pair(b"applied")), (4, &end(0, 1))], "does not follow the one before"),
-        (&[(1, b""), (3, &pair(b"a")), (2, &two), (4, &end(1, 1))], "out of turn"),
-        (&[(1, b""), (1, b"again"), (4, &end(0, 0))], "out of turn"),
-        (&[(1, b""), (9, b"?"), (4, &end(0, 0))], "kind 9, which is none"),
-        (&[(1, b""), (2, &long), (4, &end(1, 0))], "9 bytes are said to be left in a frame that has 1 more"),
-        (&[(1, b""), (2, b""), (4, &end(0, 0))], "an empty frame"),
+        (&[(1, b""), (2, &three), (2, &two), (4, &end(2, 0))], "is out of order"),
+        (&[(1, b""), (2, &two), (2, &two), (4, &end(2, 0))], "is out of order"),
+        (&[(1, b""), (3, &pair(b"b")), (3, &pair(b"a")), (4, &end(0, 2))], "is out of order"),
+        (&[(1, b""), (3, &pair(b"applied")), (4, &end(0, 1))], "is out of order"),
+        (&[(1, b""), (3, &pair(b"a")), (2, &two), (4, &end(1, 1))], "unexpected frame"),
+        (&[(1, b""), (1, b"again"), (4, &end(0, 0))], "unexpected frame"),
+        (&[(1, b""), (9, b"?"), (4, &end(0, 0))], "unknown frame kind 9"),
+        (&[(1, b""), (2, &long), (4, &end(1, 0))], "field length 9 exceeds the 1 bytes left in the frame"),
+        (&[(1, b""), (2, b""), (4, &end(0, 0))], "empty frame"),
     ];
+
     for (frames, reason) in cases {
         let text = refusal(&sealed(frames));
         assert!(text.contains(reason), "{text}, not {reason}");
     }
+
     let good = sealed(&[(1, b""), (2, &two), (4, &end(1, 0))]);
     read(&good).unwrap();
-    assert!(refusal(&[&good[..], b"!"].concat()).contains("more after its end"));
+    assert!(refusal(&[&good[..], b"!"].concat()).contains("unexpected data after the checksum"));
 }
 
 /// The reader allocates memory only for data that is there, whatever length a frame claims.
 #[test]
-fn promised_bytes_are_not_believed() {
+fn oversized_frame_length_is_rejected() {
     let file = [MAGIC, &u32::MAX.to_be_bytes(), &[1]].concat();
-    assert!(refusal(&file).contains("more than there can be"));
+    assert!(refusal(&file).contains("exceeds the maximum"));
     let file = [MAGIC, &(200u32 << 20).to_be_bytes(), &[1]].concat();
-    assert!(refusal(&file).contains("it ends within a frame"));
+    assert!(refusal(&file).contains("unexpected end of file in a frame"));
 }
 
 #[test]
-fn anothers_file_is_said_to_be_that() {
-    assert!(refusal(b"").contains("does not begin as a backup of Tenure's"));
-    assert!(refusal(&[0; 4096]).contains("does not begin as a backup of Tenure's"));
+fn foreign_file_is_rejected() {
+    assert!(refusal(b"").contains("is not a Tenure backup"));
+    assert!(refusal(&[0; 4096]).contains("is not a Tenure backup"));
 }

@@ -17,7 +17,7 @@ use crate::fixture::*;
 const DIRECTORY: &str = "STORE_CRASH_DIRECTORY";
 
 /// Returns batch `index`. It puts three records, may drop an older one, and records its index in
-/// the small state.
+/// the metadata.
 fn batch(index: u64) -> Vec<Write> {
     let main = index as i64;
     let put = |sub| Write::Record {
@@ -41,14 +41,16 @@ fn check_prefix(store: &Store) -> u64 {
     };
     let index: u64 = std::str::from_utf8(&text).unwrap().parse().unwrap();
     assert_eq!(store.meta(b"note").unwrap(), [(Bytes::from_static(b"note"), text)]);
+
     let dropped = |main: i64, sub: u32| sub == 1 && main as u64 * 3 <= index;
     let expected = (1..=index as i64).flat_map(|main| [0, 1, 2].map(|sub| (main, sub)));
     let expected = expected.filter(|(main, sub)| !dropped(*main, *sub)).collect::<Vec<_>>();
+
     let mut seen = Vec::new();
     for item in store.scanner(FIRST, END).unwrap() {
-        let (place, record) = item.unwrap();
-        assert_eq!(record, vec![place.main as u8; 500]);
-        seen.push((place.main, place.sub));
+        let (id, record) = item.unwrap();
+        assert_eq!(record, vec![id.main as u8; 500]);
+        seen.push((id.main, id.sub));
     }
     assert!(seen == expected, "{index} batches, {} records for {}", seen.len(), expected.len());
     index
@@ -72,9 +74,7 @@ fn write_until_killed(dir: &Path) -> ! {
 
 fn spawn_child(dir: &Path) -> Child {
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child
-        .args(["--exact", "crash::a_killed_process_leaves_a_prefix", "--test-threads=1"])
-        .env(DIRECTORY, dir);
+    child.args(["--exact", "crash::killed_process_leaves_a_prefix", "--test-threads=1"]).env(DIRECTORY, dir);
     child.stdout(Stdio::null()).spawn().unwrap()
 }
 
@@ -85,7 +85,7 @@ fn synced(dir: &Path) -> u64 {
 /// The process is killed without warning, several times with the same directory, while tables are
 /// written and merged.
 #[test]
-fn a_killed_process_leaves_a_prefix() {
+fn killed_process_leaves_a_prefix() {
     // The child process runs this test again.
     if let Some(dir) = std::env::var_os(DIRECTORY) {
         write_until_killed(Path::new(&dir));
@@ -96,14 +96,15 @@ fn a_killed_process_leaves_a_prefix() {
         let before = synced(dir.path());
         let mut child = spawn_child(dir.path());
         while synced(dir.path()) < before + 1200 {
-            assert!(child.try_wait().unwrap().is_none(), "the child ended by itself");
+            assert!(child.try_wait().unwrap().is_none(), "the child exited early");
             thread::yield_now();
         }
         child.kill().unwrap();
         child.wait().unwrap();
+
         let store = open(&dir.path().join("store"));
         let index = check_prefix(&store);
-        assert!(index >= synced(dir.path()), "{index} is short of what was synced");
+        assert!(index >= synced(dir.path()), "synced batches after {index} were lost");
     }
 }
 
@@ -111,13 +112,14 @@ fn a_killed_process_leaves_a_prefix() {
 /// tables is large enough that none is written meanwhile. Copying takes time, so files that come
 /// and go during it would not belong to one moment.
 #[test]
-fn a_copy_of_an_open_store_opens() {
+fn copy_of_open_store_can_be_opened() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
     for index in 1..=2000 {
         store.write(batch(index), applied(index)).unwrap();
     }
     store.settled().wait().unwrap();
+
     let copy = TempDir::new().unwrap();
     copy_all(dir.path(), copy.path());
     assert_eq!(check_prefix(&open(copy.path())), 2000);
@@ -127,12 +129,13 @@ fn a_copy_of_an_open_store_opens() {
 /// After a power cut, any of the journal's pages written since the last sync may be missing. The
 /// store opens with a prefix that holds everything synced, and accepts further writes.
 #[test]
-fn any_pages_written_since_the_last_sync_may_be_lost() {
+fn store_survives_loss_of_unsynced_pages() {
     const PAGE: usize = 4096;
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
     let journal = dir.path().join("state-0000/0.jnl");
     let written = || fs::read(&journal).unwrap().iter().rposition(|byte| *byte != 0).unwrap() + 1;
+
     let mut index = 0;
     let mut commits = 0;
     let mut write = |last: u64| {
@@ -147,6 +150,7 @@ fn any_pages_written_since_the_last_sync_may_be_lost() {
         }
         index
     };
+
     let synced_index = write(300);
     store.sync().unwrap();
     let synced = written();
@@ -161,19 +165,21 @@ fn any_pages_written_since_the_last_sync_may_be_lost() {
         let mut torn = bytes.clone();
         let pages =
             (synced / PAGE..=end / PAGE).map(|page| (page * PAGE).max(synced)..((page + 1) * PAGE).min(end));
-        let mut chance = seed;
+        let mut rng = seed;
         for page in pages {
-            chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             // Between one page in two and one in five hundred is lost, depending on the seed.
-            if (chance >> 33).is_multiple_of(2 << (seed % 9)) {
+            if (rng >> 33).is_multiple_of(2 << (seed % 9)) {
                 torn[page].fill(0);
             }
         }
         fs::write(copy.path().join("state-0000/0.jnl"), torn).unwrap();
+
         let store = open(copy.path());
         let found = check_prefix(&store);
         assert!((synced_index..=last).contains(&found), "seed {seed}: {found} of {synced_index}..={last}");
         kept.push(found);
+
         for index in found + 1..=found + 10 {
             store.write(batch(index), applied(index)).unwrap();
         }
@@ -181,9 +187,10 @@ fn any_pages_written_since_the_last_sync_may_be_lost() {
         assert_eq!(
             check_prefix(&open(copy.path())),
             found + 10,
-            "seed {seed}: what is written afterwards stays"
+            "seed {seed}: writes after the repair survive"
         );
     }
+
     kept.sort_unstable();
     kept.dedup();
     assert!(kept.len() > 5, "the losses differ: {kept:?}");

@@ -25,6 +25,7 @@ fn written_as_tables(last: i64) -> TempDir {
     let long = |main| Write::Record { at: place(main), bytes: vec![main as u8; 1000].into() };
     store.write((1..=last).map(long).collect(), applied(1)).unwrap();
     store.settled().wait().unwrap();
+
     store.compact_disk().unwrap();
     assert!(receiver.iter().any(|event| matches!(event, StoreEvent::Reclaimed { .. })));
     dir
@@ -47,8 +48,8 @@ fn lose_record(dir: &Path, main: i64) -> PathBuf {
     let journal = journal_of(dir);
     let mut bytes = fs::read(&journal).unwrap();
     let record = record(main);
-    let at = bytes.windows(record.len()).position(|window| window == record).unwrap();
-    bytes[at..at + record.len()].fill(0);
+    let offset = bytes.windows(record.len()).position(|window| window == record).unwrap();
+    bytes[offset..offset + record.len()].fill(0);
     fs::write(&journal, bytes).unwrap();
     journal
 }
@@ -56,7 +57,7 @@ fn lose_record(dir: &Path, main: i64) -> PathBuf {
 /// A page of the journal reached the disk as zeros although later pages are there, as can happen in
 /// a power cut. The store opens with all whole batches before it and reports the repair.
 #[test]
-fn a_torn_journal_is_cut_at_the_last_whole_batch() {
+fn torn_journal_is_truncated_to_last_complete_batch() {
     let (store, dir) = fresh();
     for main in 1..=99 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
@@ -64,14 +65,17 @@ fn a_torn_journal_is_cut_at_the_last_whole_batch() {
     }
     drop(store);
     let journal = lose_record(dir.path(), 70);
+
     let events = Arc::new(Mutex::new(Vec::new()));
-    let heard = Arc::clone(&events);
-    let observer = Arc::new(move |event| heard.lock().unwrap().push(event));
+    let recorded = Arc::clone(&events);
+    let observer = Arc::new(move |event| recorded.lock().unwrap().push(event));
     let store = Store::open(dir.path(), StoreOptions { observer, ..options() }).unwrap();
+
     let kept = fs::metadata(&journal).unwrap().len();
     assert_eq!(*events.lock().unwrap(), [StoreEvent::Repaired { file: journal, kept }]);
     assert_eq!(store.applied(), Some(applied(69)));
     assert_eq!(mains(&store), (1..=69).collect::<Vec<_>>());
+
     store.write(vec![put(70)], applied(70)).unwrap();
     drop(store);
     assert_eq!(mains(&open(dir.path())), (1..=70).collect::<Vec<_>>());
@@ -81,7 +85,7 @@ fn a_torn_journal_is_cut_at_the_last_whole_batch() {
 /// that, and opening the store would silently lose records. The store reports that it can be
 /// rebuilt, and after it has been set aside a new one opens.
 #[test]
-fn a_journal_damaged_where_it_was_synced_is_rebuildable() {
+fn damage_in_synced_journal_is_rebuildable() {
     let parent = TempDir::new().unwrap();
     let dir = parent.path().join("store");
     let (sender, receiver) = channel();
@@ -97,12 +101,14 @@ fn a_journal_damaged_where_it_was_synced_is_rebuildable() {
     lose_record(&dir, 50);
 
     assert!(matches!(refusal(&dir), OpenError::Rebuildable { .. }));
-    assert!(matches!(refusal(&dir), OpenError::Rebuildable { .. }), "asking again changes nothing");
+    assert!(matches!(refusal(&dir), OpenError::Rebuildable { .. }), "a retry fails in the same way");
+
     let aside = Store::set_aside(&dir).unwrap();
     assert_eq!(aside, parent.path().join("store.aside"));
     let store = open(&dir);
     assert_eq!(store.applied(), None);
     assert!(matches!(Store::set_aside(&dir).unwrap_err(), OpenError::Locked { .. }), "not while it is open");
+
     drop(store);
     Store::set_aside(&dir).unwrap();
     assert!(
@@ -113,43 +119,47 @@ fn a_journal_damaged_where_it_was_synced_is_rebuildable() {
 
 /// The end of the journal is missing. The store opens with a prefix, and `applied` tells which.
 #[test]
-fn a_cut_journal_is_a_prefix() {
+fn truncated_journal_yields_a_prefix() {
     let (store, dir) = fresh();
     for main in 1..=100 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
         store.settled().wait().unwrap();
     }
     drop(store);
+
     let journal = journal_of(dir.path());
     let bytes = fs::read(&journal).unwrap();
-    let at = bytes.windows(9).position(|window| window == b"record 70").unwrap();
-    fs::write(&journal, &bytes[..at + 4]).unwrap();
+    let offset = bytes.windows(9).position(|window| window == b"record 70").unwrap();
+    fs::write(&journal, &bytes[..offset + 4]).unwrap();
+
     let store = open(dir.path());
     assert_eq!(store.applied(), Some(applied(69)));
     assert_eq!(mains(&store), (1..=69).collect::<Vec<_>>());
 }
 
 #[test]
-fn one_process_at_a_time() {
+fn open_store_is_locked() {
     let (_store, dir) = fresh();
     assert!(matches!(refusal(dir.path()), OpenError::Locked { .. }));
 }
 
 /// If CURRENT is missing or invalid, the store does not guess and removes nothing.
 #[test]
-fn a_lost_current_is_not_guessed() {
+fn missing_or_invalid_current_file_is_rejected() {
     let (store, dir) = fresh();
     store.write(vec![put(1)], applied(1)).unwrap();
     drop(store);
+
     let current = dir.path().join("CURRENT");
-    for nonsense in
-        [&b""[..], b"state-0000", b"state-7\n", b"../state-0000\n", b"\xff\xfe\n", b"state-0007\n"]
+    for invalid in [&b""[..], b"state-0000", b"state-7\n", b"../state-0000\n", b"\xff\xfe\n", b"state-0007\n"]
     {
-        fs::write(&current, nonsense).unwrap();
-        assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }), "{nonsense:?}");
+        fs::write(&current, invalid).unwrap();
+        assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }), "{invalid:?}");
     }
+
     fs::remove_file(&current).unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }));
+
     fs::write(&current, b"state-0000\n").unwrap();
     assert_eq!(mains(&open(dir.path())), [1]);
 }
@@ -157,21 +167,23 @@ fn a_lost_current_is_not_guessed() {
 /// After a crash during the creation of the first database there is no CURRENT, and the remains are
 /// known to be empty.
 #[test]
-fn an_unfinished_first_database_is_made_anew() {
+fn unfinished_first_database_is_recreated() {
     let dir = TempDir::new().unwrap();
     fs::write(dir.path().join("state-0000.unfinished"), b"").unwrap();
     fs::create_dir_all(dir.path().join("state-0000")).unwrap();
     fs::write(dir.path().join("state-0000/0.jnl"), b"half").unwrap();
+
     let store = open(dir.path());
     store.write(vec![put(1)], applied(1)).unwrap();
     drop(store);
+
     assert!(!dir.path().join("state-0000.unfinished").exists());
     assert_eq!(mains(&open(dir.path())), [1]);
 }
 
 /// Any file missing from the database counts as damage.
 #[test]
-fn a_missing_file_is_rebuildable() {
+fn missing_database_file_is_rebuildable() {
     for file in ["version", "keyspaces/0/current", "keyspaces/1/tables"] {
         let dir = written_as_tables(1);
         let path = dir.path().join("state-0000").join(file);
@@ -180,6 +192,7 @@ fn a_missing_file_is_rebuildable() {
         } else {
             fs::remove_file(path).unwrap()
         }
+
         assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }), "{file}");
     }
 }
@@ -187,7 +200,7 @@ fn a_missing_file_is_rebuildable() {
 /// A table has a damaged block. The read that finds it fails, and from then on every call fails
 /// with the same error.
 #[test]
-fn a_bad_block_breaks_the_store() {
+fn corrupt_block_fails_the_store() {
     let last = 4000;
     let dir = written_as_tables(last);
     let records = dir.path().join("state-0000/keyspaces/1/tables");
@@ -199,13 +212,14 @@ fn a_bad_block_breaks_the_store() {
     }
 
     let events = Arc::new(Mutex::new(Vec::new()));
-    let heard = Arc::clone(&events);
-    let observer = Arc::new(move |event| heard.lock().unwrap().push(event));
+    let recorded = Arc::clone(&events);
+    let observer = Arc::new(move |event| recorded.lock().unwrap().push(event));
     let store = Store::open(dir.path(), StoreOptions { observer, ..options() }).unwrap();
+
     let mut ahead = store.snapshot().unwrap().records_ahead().unwrap();
     let mut scan = store.scanner(FIRST, END).unwrap();
     let fatal = ahead.find_map(Result::err).unwrap();
-    assert!(ahead.next().is_none(), "nor is what was read ahead taken for all there is");
+    assert!(ahead.next().is_none(), "a read-ahead ends after its error");
     assert_eq!(scan.find_map(Result::err).as_ref(), Some(&fatal));
     assert!(fatal.0.contains("state-0000") && fatal.0.lines().count() == 1, "{fatal}");
     assert!(scan.next().is_none(), "a scan ends after its error");
@@ -226,22 +240,24 @@ fn a_bad_block_breaks_the_store() {
 /// Tables can no longer be written, as on a full disk. A writer gets an error and does not wait
 /// forever.
 #[test]
-fn a_disk_that_takes_no_tables_breaks_the_store() {
+fn table_write_failure_fails_the_store() {
     let (store, dir) = fresh();
     fs::remove_dir_all(dir.path().join("state-0000/keyspaces/1/tables")).unwrap();
+
     let fatal = (1..=10_000).find_map(|main| {
         let write = Write::Record { at: place(main), bytes: vec![b'x'; 10_000].into() };
         block_on(store.room()).and_then(|()| store.write(vec![write], applied(main as u64))).err()
     });
+
     let fatal = fatal.unwrap();
     assert_eq!(store.health(), Err(fatal.clone()));
     assert_eq!(store.settled().wait(), Err(fatal));
 }
 
-/// The store uses this key of the small state itself, so the value would be lost at the next
+/// The store uses this key of the metadata itself, so the value would be lost at the next
 /// commit. Writing it is a bug, and the store stops.
 #[test]
-fn the_stores_own_key_is_refused() {
+fn reserved_metadata_key_is_rejected() {
     let (store, _dir) = fresh();
     store
         .write(
@@ -249,6 +265,7 @@ fn the_stores_own_key_is_refused() {
             applied(1),
         )
         .unwrap();
+
     assert!(store.settled().wait().is_err());
     assert!(store.health().is_err());
 }

@@ -1,4 +1,4 @@
-//! Shared parts of the store's tests: short functions for places and writes, a store in a directory
+//! Shared parts of the store's tests: short functions for ids and writes, a store in a directory
 //! of its own, and a gate that blocks the store's thread, so that writes stay uncommitted as long
 //! as a test needs it.
 
@@ -104,6 +104,7 @@ impl Gate {
     pub fn hold(self: &Arc<Gate>, store: &Store, write: Write) -> Held {
         *self.closed.lock().unwrap() = true;
         let held = Held(Arc::clone(self));
+
         let before = self.commits.lock().unwrap().len();
         store.write(vec![write], Bytes::from_static(b"held")).unwrap();
         while self.commits.lock().unwrap().len() == before {
@@ -146,12 +147,13 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     let deadline = Instant::now() + Duration::from_secs(60);
     let waker = Waker::from(Counter::new());
     let mut future = pin!(future);
+
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
             Poll::Pending => {
                 thread::park_timeout(Duration::from_secs(60));
-                assert!(Instant::now() < deadline, "nobody woke the future");
+                assert!(Instant::now() < deadline, "the future was not woken");
             }
         }
     }

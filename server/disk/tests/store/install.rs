@@ -29,7 +29,7 @@ fn await_databases(dir: &Path, names: &[&str]) {
     }
 }
 
-/// Installs a snapshot with the records 101..=`last` and two values of small state.
+/// Installs a snapshot with the records 101..=`last` and two values of metadata.
 fn install(store: &Store, last: i64) {
     let mut installer = store.begin_install().unwrap();
     installer.meta(Bytes::from_static(b"alarm"), Bytes::from_static(b"1")).unwrap();
@@ -43,7 +43,7 @@ fn install(store: &Store, last: i64) {
 /// All previous content is gone and the whole snapshot is there. Further writes are added to it,
 /// and a restart changes nothing.
 #[test]
-fn an_install_replaces_everything() {
+fn install_replaces_all_content() {
     let (store, dir) = fresh();
     store.write((1..=50).map(put).chain([set("old", Some("x"))]).collect(), applied(1)).unwrap();
     assert_eq!(store.record(place(1)).unwrap(), Some(record(1)));
@@ -59,10 +59,12 @@ fn an_install_replaces_everything() {
     check(&store, 30_000, 500);
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(500)));
     assert_eq!(store.sync().unwrap(), Some(applied(500)));
+
     store.write(vec![put(30_001)], applied(501)).unwrap();
     check(&store, 30_001, 501);
     store.settled().wait().unwrap();
     check(&store, 30_001, 501);
+
     drop(store);
     assert_eq!(databases(dir.path()), ["state-0001"]);
     check(&open(dir.path()), 30_001, 501);
@@ -70,11 +72,13 @@ fn an_install_replaces_everything() {
 
 /// An empty snapshot is valid.
 #[test]
-fn an_empty_install_empties_the_store() {
+fn empty_install_empties_the_store() {
     let (store, dir) = fresh();
     store.write(vec![put(1)], applied(1)).unwrap();
+
     store.begin_install().unwrap().finish(applied(9)).unwrap();
     assert!(mains(&store).is_empty());
+
     drop(store);
     let store = open(dir.path());
     assert!(mains(&store).is_empty());
@@ -84,17 +88,19 @@ fn an_empty_install_empties_the_store() {
 /// Writes that are pending during the installation belong to the old store. Callers that wait for
 /// them are released.
 #[test]
-fn an_install_drops_what_is_pending() {
+fn install_drops_pending_writes() {
     let gate = Gate::new();
     let (store, _dir) = fresh_with(gate.observer());
     let held = gate.hold(&store, put(1));
     store.write(vec![put(2)], applied(2)).unwrap();
     let settled = store.settled();
+
     let mut installer = store.begin_install().unwrap();
     installer.record(place(101), record(101)).unwrap();
     installer.finish(applied(500)).unwrap();
     block_on(settled).unwrap();
     assert_eq!(mains(&store), [101]);
+
     drop(held);
     store.write(vec![put(102)], applied(501)).unwrap();
     store.settled().wait().unwrap();
@@ -112,13 +118,16 @@ fn readers_keep_the_old_store() {
             .unwrap();
     }
     store.settled().wait().unwrap();
+
     let snapshot = store.snapshot().unwrap();
     let mut scan = store.scanner(FIRST, END).unwrap();
     assert_eq!(scan.next().unwrap().unwrap().0, place(1));
+
     install(&store, 200);
     assert_eq!(databases(dir.path()), ["state-0000", "state-0001"]);
     assert_eq!(scan.filter(Result::is_ok).count(), 2999);
     assert_eq!(snapshot.records().filter(Result::is_ok).count(), 3000);
+
     drop(snapshot);
     await_databases(dir.path(), &["state-0001"]);
     store.health().unwrap();
@@ -127,9 +136,10 @@ fn readers_keep_the_old_store() {
 /// An installation that is abandoned or gets invalid data leaves the store unchanged and no files
 /// behind.
 #[test]
-fn an_abandoned_install_leaves_nothing() {
+fn abandoned_install_leaves_no_files() {
     let (store, dir) = fresh();
     store.write(vec![put(1)], applied(1)).unwrap();
+
     let mut installer = store.begin_install().unwrap();
     assert!(store.begin_install().is_err(), "one at a time");
     for main in 101..=20_000 {
@@ -140,9 +150,11 @@ fn an_abandoned_install_leaves_nothing() {
     installer.meta(Bytes::from_static(b"b"), Bytes::new()).unwrap();
     assert!(installer.meta(Bytes::from_static(b"a"), Bytes::new()).is_err());
     assert!(installer.meta(Bytes::from_static(b"applied"), Bytes::new()).is_err());
+
     drop(installer);
     assert_eq!(databases(dir.path()), ["state-0000"]);
     assert_eq!(mains(&store), [1]);
+
     install(&store, 110);
     install(&store, 120);
     await_databases(dir.path(), &["state-0002"]);
@@ -151,10 +163,11 @@ fn an_abandoned_install_leaves_nothing() {
 /// After a crash before the switch, a partly filled database is beside the live one. After a crash
 /// later, the old database is. In both cases it is removed.
 #[test]
-fn a_crash_during_an_install_leaves_one_of_the_two() {
+fn crash_during_install_leaves_old_or_new_store() {
     let (store, dir) = fresh();
     store.write(vec![put(1)], applied(1)).unwrap();
     drop(store);
+
     fs::create_dir_all(dir.path().join("state-0001/keyspaces")).unwrap();
     fs::write(dir.path().join("state-0001/0.jnl"), b"half").unwrap();
     fs::write(dir.path().join("CURRENT.tmp"), b"state-00").unwrap();

@@ -1,5 +1,5 @@
 //! Compares the store with a map under random sequences of batches, reads, drops, restarts,
-//! installations and commits. As in production, a place never gets more than one record.
+//! installations and commits. As in production, an id never gets more than one record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ enum Change {
 #[derive(Default)]
 struct Model {
     records: BTreeMap<Place, Bytes>,
-    /// All places that have ever had a record.
+    /// All ids that have ever had a record.
     used: BTreeSet<Place>,
     meta: BTreeMap<Bytes, Bytes>,
     applied: Option<Bytes>,
@@ -54,7 +54,7 @@ fn keys() -> impl Strategy<Value = Bytes> {
 
 fn changes() -> impl Strategy<Value = Change> {
     prop_oneof![
-        5 => (places(), values()).prop_map(|(place, value)| Change::Put(place, value)),
+        5 => (places(), values()).prop_map(|(id, value)| Change::Put(id, value)),
         3 => places().prop_map(Change::Drop),
         1 => (keys(), values()).prop_map(|(key, value)| Change::Set(key, value)),
         1 => keys().prop_map(Change::Unset),
@@ -100,12 +100,14 @@ impl Model {
         let scanned = store.scanner(FIRST, END).unwrap().map(|item| item.unwrap()).collect::<Vec<_>>();
         let expected = self.records.clone().into_iter().collect::<Vec<_>>();
         prop_assert_eq!(scanned, expected);
+
         let part = store.scan_chunk(from, to, usize::MAX, usize::MAX).unwrap().records;
-        let expected = self.records.iter().filter(|(place, _)| from <= **place && **place < to);
-        prop_assert_eq!(part, expected.map(|(place, bytes)| (*place, bytes.clone())).collect::<Vec<_>>());
-        for place in [from, to] {
-            prop_assert_eq!(store.record(place).unwrap(), self.records.get(&place).cloned());
+        let expected = self.records.iter().filter(|(id, _)| from <= **id && **id < to);
+        prop_assert_eq!(part, expected.map(|(id, bytes)| (*id, bytes.clone())).collect::<Vec<_>>());
+        for id in [from, to] {
+            prop_assert_eq!(store.record(id).unwrap(), self.records.get(&id).cloned());
         }
+
         let meta = self.meta.iter().filter(|(key, _)| key.starts_with(b"a"));
         let meta = meta.map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>();
         prop_assert_eq!(store.meta(b"a").unwrap(), meta);
@@ -115,13 +117,14 @@ impl Model {
 
 fn install(store: &Store, records: &[(Place, Bytes)], applied: Bytes) -> Model {
     let mut installer = store.begin_install().unwrap();
-    for (place, bytes) in records {
-        installer.record(*place, bytes.clone()).unwrap();
+    for (id, bytes) in records {
+        installer.record(*id, bytes.clone()).unwrap();
     }
     installer.meta(Bytes::from("ab"), applied.clone()).unwrap();
     installer.finish(applied.clone()).unwrap();
+
     let meta = BTreeMap::from([(Bytes::from("ab"), applied.clone())]);
-    let used = records.iter().map(|(place, _)| *place).collect();
+    let used = records.iter().map(|(id, _)| *id).collect();
     Model { records: records.iter().cloned().collect(), used, meta, applied: Some(applied) }
 }
 
@@ -129,14 +132,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_is_a_map(
+    fn store_matches_map_model(
         steps in prop::collection::vec((steps(), places(), places()), 1..40),
         in_memory in any::<bool>(),
     ) {
-        let (dir, memory) = (TempDir::new().unwrap(), Memory::default());
+        let dir = TempDir::new().unwrap();
+        let memory = Memory::default();
         let open = || if in_memory { Store::in_memory(&memory, options()) } else { open(dir.path()) };
         let mut store = open();
         let mut model = Model::default();
+
         for (index, (step, from, to)) in steps.into_iter().enumerate() {
             let index = applied(index as u64);
             match step {

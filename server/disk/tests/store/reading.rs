@@ -10,7 +10,7 @@ use crate::fixture::*;
 /// Some records are committed, others pending, and some of both are dropped. A scan returns the
 /// same records as single reads.
 #[test]
-fn a_scan_merges_pending_and_committed() {
+fn scan_merges_pending_and_committed() {
     let gate = Gate::new();
     let (store, _dir) = fresh_with(gate.observer());
     store.write((1..=10).map(put).collect(), applied(1)).unwrap();
@@ -25,15 +25,17 @@ fn a_scan_merges_pending_and_committed() {
         let record = store.record(place(main)).unwrap();
         assert_eq!(record, expected.contains(&main).then(|| crate::fixture::record(main)), "{main}");
     }
+
     let mut visited = Vec::new();
-    let mut visit = |place: Place, bytes: bytes::Bytes| {
-        assert_eq!(bytes, record(place.main));
-        visited.push(place.main);
-        if place.main == 7 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    let mut visit = |id: Place, bytes: bytes::Bytes| {
+        assert_eq!(bytes, record(id.main));
+        visited.push(id.main);
+        if id.main == 7 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     store.scan(place(3), place(9), &mut visit).unwrap();
     assert_eq!(visited, [3, 4, 6, 7]);
     assert_eq!(store.scanner(place(9), place(3)).unwrap().count(), 0, "an inverted range is empty");
+
     drop(held);
     store.settled().wait().unwrap();
     assert_eq!(mains(&store), expected);
@@ -41,13 +43,14 @@ fn a_scan_merges_pending_and_committed() {
 
 /// Successive chunks of any size make up the whole scan.
 #[test]
-fn chunks_follow_each_other_without_gap() {
+fn scan_chunks_have_no_gaps() {
     let gate = Gate::new();
     let (store, _dir) = fresh_with(gate.observer());
     store.write((1..=20).map(put).collect(), applied(1)).unwrap();
     store.settled().wait().unwrap();
     let held = gate.hold(&store, remove(7));
     store.write((21..=30).map(put).collect(), applied(3)).unwrap();
+
     for (items_max, bytes_max) in
         [(1, 1), (0, 0), (3, usize::MAX), (usize::MAX, 25), (29, usize::MAX), (500, usize::MAX)]
     {
@@ -56,11 +59,12 @@ fn chunks_follow_each_other_without_gap() {
         while let Some(start) = from {
             let chunk = store.scan_chunk(start, END, items_max, bytes_max).unwrap();
             assert!(chunk.records.len() <= items_max.max(1));
-            seen.extend(chunk.records.iter().map(|(place, _)| place.main));
+            seen.extend(chunk.records.iter().map(|(id, _)| id.main));
             from = chunk.next;
         }
         assert_eq!(seen, mains(&store), "{items_max} {bytes_max}");
     }
+
     let mut scan = store.scanner(FIRST, END).unwrap();
     assert_eq!(scan.chunk(4, usize::MAX).unwrap().next, Some(place(5)));
     assert_eq!(
@@ -71,31 +75,33 @@ fn chunks_follow_each_other_without_gap() {
     drop(held);
 }
 
-/// Places with the same main revision but another sub-revision or a tombstone are distinct and
+/// Ids with the same main revision but another sub-revision or a tombstone are distinct and
 /// adjacent.
 #[test]
-fn places_of_one_revision_stay_in_order() {
+fn records_of_one_revision_stay_in_order() {
     let (store, _dir) = fresh();
-    let places = [(5, 0, false), (5, 1, true), (5, 2, false), (6, 0, true)];
-    let places = places.map(|(main, sub, tombstone)| Place { main, sub, tombstone });
-    let writes = places.iter().rev().map(|at| Write::Record { at: *at, bytes: record(at.main) }).collect();
+    let ids = [(5, 0, false), (5, 1, true), (5, 2, false), (6, 0, true)];
+    let ids = ids.map(|(main, sub, tombstone)| Place { main, sub, tombstone });
+    let writes = ids.iter().rev().map(|at| Write::Record { at: *at, bytes: record(at.main) }).collect();
     store.write(writes, applied(1)).unwrap();
+
     for _ in ["pending", "committed"] {
         let seen = store.scanner(FIRST, END).unwrap().map(|item| item.unwrap().0).collect::<Vec<_>>();
-        assert_eq!(seen, places);
-        assert_eq!(store.record(Place { tombstone: true, ..places[0] }).unwrap(), None);
+        assert_eq!(seen, ids);
+        assert_eq!(store.record(Place { tombstone: true, ..ids[0] }).unwrap(), None);
         store.settled().wait().unwrap();
     }
 }
 
 /// A record in the read cache is gone once it has been dropped.
 #[test]
-fn the_read_cache_forgets_what_is_dropped() {
+fn read_cache_invalidates_dropped_records() {
     let (store, _dir) = fresh();
     store.write(vec![put(1), put(2)], applied(1)).unwrap();
     store.settled().wait().unwrap();
     assert_eq!(store.record(place(1)).unwrap(), Some(record(1)));
     assert_eq!(store.record(place(1)).unwrap(), Some(record(1)));
+
     store.write(vec![remove(1)], applied(2)).unwrap();
     assert_eq!(store.record(place(1)).unwrap(), None);
     store.settled().wait().unwrap();
@@ -106,14 +112,14 @@ fn the_read_cache_forgets_what_is_dropped() {
 /// A snapshot shows the state at its creation, in other threads too, while records are written and
 /// dropped and tables change. A scan shows the state at its start.
 #[test]
-fn snapshots_and_scans_do_not_move() {
+fn snapshots_and_scans_ignore_later_writes() {
     let (store, _dir) = fresh();
     store.write((1..=1000).map(put).chain([set("key", Some("old"))]).collect(), applied(1)).unwrap();
     store.settled().wait().unwrap();
     let snapshot = store.snapshot().unwrap();
-    let begun = store.scanner(FIRST, END).unwrap();
+    let scan = store.scanner(FIRST, END).unwrap();
     let ahead = snapshot.records_ahead().unwrap();
-    let left = snapshot.records_ahead().unwrap();
+    let abandoned = snapshot.records_ahead().unwrap();
 
     let reader = std::thread::spawn({
         let snapshot = snapshot.clone();
@@ -124,7 +130,8 @@ fn snapshots_and_scans_do_not_move() {
         store.write(vec![remove(main), more, set("key", Some("new"))], applied(main as u64 + 1)).unwrap();
     }
     store.settled().wait().unwrap();
-    drop(left);
+    drop(abandoned);
+
     let everything = (1..=1000).collect::<Vec<_>>();
     assert_eq!(
         ahead.map(|item| item.unwrap()).collect::<Vec<_>>(),
@@ -132,7 +139,7 @@ fn snapshots_and_scans_do_not_move() {
     );
     assert_eq!(reader.join().unwrap(), everything);
     assert_eq!(snapshot.records().map(|item| item.unwrap().0.main).collect::<Vec<_>>(), everything);
-    assert_eq!(begun.map(|item| item.unwrap().0.main).collect::<Vec<_>>(), everything);
+    assert_eq!(scan.map(|item| item.unwrap().0.main).collect::<Vec<_>>(), everything);
     assert_eq!(snapshot.records_between(place(10), place(12)).count(), 2);
     assert_eq!(snapshot.meta().map(|item| item.unwrap()).collect::<Vec<_>>(), [("key".into(), "old".into())]);
     assert_eq!(snapshot.applied(), Some(&applied(1)));

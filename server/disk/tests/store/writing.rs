@@ -18,7 +18,7 @@ use crate::fixture::*;
 /// The state machine reads what it has just applied. It must not matter whether that is on disk
 /// yet.
 #[test]
-fn a_write_is_readable_before_it_is_committed() {
+fn write_is_readable_before_commit() {
     let gate = Gate::new();
     let (store, _dir) = fresh_with(gate.observer());
     let held = gate.hold(&store, put(1));
@@ -47,6 +47,7 @@ fn waiting_batches_are_committed_together() {
     let gate = Gate::new();
     let (store, _dir) = fresh_with(gate.observer());
     let held = gate.hold(&store, put(1));
+
     for main in 2..=50 {
         store
             .write(vec![put(main), remove(main - 1), set("last", Some("word"))], applied(main as u64))
@@ -54,6 +55,7 @@ fn waiting_batches_are_committed_together() {
     }
     drop(held);
     store.settled().wait().unwrap();
+
     assert_eq!(*gate.commits.lock().unwrap(), [1, 49]);
     assert_eq!(mains(&store), [50]);
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(50)));
@@ -62,7 +64,7 @@ fn waiting_batches_are_committed_together() {
 /// The writer waits if too much is pending. It is woken when there is room, and can stop waiting at
 /// any time.
 #[test]
-fn a_full_backlog_makes_the_writer_wait() {
+fn full_backlog_blocks_the_writer() {
     let gate = Gate::new();
     let dir = TempDir::new().unwrap();
     let small = StoreOptions { pending_bytes_max: 30, observer: gate.observer(), ..options() };
@@ -78,43 +80,47 @@ fn a_full_backlog_makes_the_writer_wait() {
         let mut abandoned = pin!(store.room());
         assert_eq!(abandoned.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
     }
-    let mut room = pin!(store.room());
-    assert_eq!(room.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
+    let mut capacity = pin!(store.room());
+    assert_eq!(capacity.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
     assert_eq!(counter.woken.load(Ordering::SeqCst), 0);
+
     drop(held);
-    block_on(room).unwrap();
+    block_on(capacity).unwrap();
     block_on(store.room()).unwrap();
 }
 
 /// A sync covers everything written before it and reports how far that is.
 #[test]
-fn a_sync_says_what_it_covers() {
+fn sync_returns_covered_position() {
     let events = Arc::new(Mutex::new(Vec::new()));
-    let heard = Arc::clone(&events);
-    let (store, _dir) = fresh_with(Arc::new(move |event| heard.lock().unwrap().push(event)));
+    let recorded = Arc::clone(&events);
+    let (store, _dir) = fresh_with(Arc::new(move |event| recorded.lock().unwrap().push(event)));
     assert_eq!(store.sync().unwrap(), None, "nothing was ever written");
+
     store.write(vec![put(1)], applied(1)).unwrap();
     store.write(vec![put(2)], applied(2)).unwrap();
     let (sender, receiver) = channel();
     store.sync_then(Box::new(move |outcome| sender.send(outcome).unwrap()));
     assert_eq!(receiver.recv().unwrap().unwrap(), Some(applied(2)));
     assert_eq!(store.sync().unwrap(), Some(applied(2)));
+
     let events = events.lock().unwrap();
     assert!(events.iter().any(|event| matches!(event, StoreEvent::Synced { .. })));
     assert!(events.iter().any(|event| matches!(event, StoreEvent::Committed { bytes, .. } if *bytes > 0)));
 }
 
-/// The newest value of small state counts, pending or committed. The store's own key is never
+/// The newest value of metadata counts, pending or committed. The store's own key is never
 /// returned.
 #[test]
-fn small_state_is_kept_by_prefix() {
+fn metadata_is_listed_by_prefix() {
     let (store, _dir) = fresh();
     store
         .write(vec![set("a/1", Some("x")), set("a/2", Some("y")), set("b/1", Some("z"))], applied(1))
         .unwrap();
     store.settled().wait().unwrap();
     store.write(vec![set("a/1", None), set("a/3", Some("w")), set("b/1", Some("zz"))], applied(2)).unwrap();
-    let shown = |prefix: &[u8]| {
+
+    let list = |prefix: &[u8]| {
         let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         store
             .meta(prefix)
@@ -124,19 +130,20 @@ fn small_state_is_kept_by_prefix() {
             .collect::<Vec<_>>()
     };
     for _ in ["pending", "committed"] {
-        assert_eq!(shown(b"a/"), ["a/2=y", "a/3=w"]);
-        assert_eq!(shown(b""), ["a/2=y", "a/3=w", "b/1=zz"]);
+        assert_eq!(list(b"a/"), ["a/2=y", "a/3=w"]);
+        assert_eq!(list(b""), ["a/2=y", "a/3=w", "b/1=zz"]);
         store.settled().wait().unwrap();
     }
 }
 
 /// Closing the store commits everything written.
 #[test]
-fn closing_leaves_nothing_behind() {
+fn close_commits_pending_writes() {
     let (store, dir) = fresh();
     for main in 1..=100 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
     }
+
     drop(store);
     let store = open(dir.path());
     assert_eq!(store.applied(), Some(applied(100)));
@@ -144,10 +151,10 @@ fn closing_leaves_nothing_behind() {
     assert!(store.figures().size_on_disk > 0);
 }
 
-/// Records hold clients' data, and small state may hold password hashes. Other users must have no
+/// Records hold clients' data, and metadata may hold password hashes. Other users must have no
 /// access.
 #[test]
-fn what_is_stored_is_private() {
+fn store_directory_is_private() {
     let parent = TempDir::new().unwrap();
     let dir = parent.path().join("made/here");
     let _store = open(&dir);
@@ -156,7 +163,7 @@ fn what_is_stored_is_private() {
 
 /// Compaction frees the space of dropped records. The others remain readable during and after it.
 #[test]
-fn dropped_records_give_space_back() {
+fn compaction_reclaims_space_of_dropped_records() {
     let (sender, receiver) = channel();
     let (store, _dir) = fresh_with(Arc::new(move |event| drop(sender.send(event))));
     let large = |main: i64| Bytes::from((0..1000).map(|byte| (byte * main % 251) as u8).collect::<Vec<_>>());
@@ -170,12 +177,14 @@ fn dropped_records_give_space_back() {
     }
     store.write((1..=8000).filter(|main| main % 10 != 0).map(remove).collect(), applied(8001)).unwrap();
     store.settled().wait().unwrap();
+
     store.compact_disk().unwrap();
     store.compact_disk().unwrap();
     let reclaimed = receiver
         .iter()
         .find(|event| matches!(event, StoreEvent::Reclaimed { .. } | StoreEvent::ReclaimFailed(_)));
     let Some(StoreEvent::Reclaimed { before, after, .. }) = reclaimed else { panic!("{reclaimed:?}") };
+
     assert!(after < before / 4, "{before} -> {after}");
     assert_eq!(mains(&store), (1..=800).map(|tenth| tenth * 10).collect::<Vec<_>>());
     assert_eq!(store.record(place(8000)).unwrap(), Some(large(8000)));

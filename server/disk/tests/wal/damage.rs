@@ -19,13 +19,15 @@ struct Interrupted {
 fn interrupt(disk: FakeDisk, changes: u64, last: impl Fn(&Wal)) -> Interrupted {
     let wal = open(&disk);
     let acknowledged = content(&wal);
-    let whole = disk.fork();
-    last(&open(&whole));
-    let complete = content(&open(&whole));
+
+    let uninterrupted = disk.fork();
+    last(&open(&uninterrupted));
+    let complete = content(&open(&uninterrupted));
+
     disk.die_after(changes);
     last(&wal);
     assert!(wal.stopped().is_some(), "the last batch was interrupted");
-    assert!(disk.unsynced_bytes() > 0, "and something of it was written");
+    assert!(disk.unsynced_bytes() > 0, "part of the batch was written");
     Interrupted { disk, acknowledged, complete }
 }
 
@@ -41,8 +43,9 @@ impl Interrupted {
     fn check_remains(&self, disk: &FakeDisk, case: &str) -> bool {
         let wal = try_open(disk).unwrap_or_else(|error| panic!("{case}: {error}"));
         let found = content(&wal);
-        let all = found == self.complete;
-        assert!(all || found == self.acknowledged, "{case}: {found:?}");
+        let has_last_batch = found == self.complete;
+        assert!(has_last_batch || found == self.acknowledged, "{case}: {found:?}");
+
         // The log accepts new entries, and the remains of the torn batch never reappear.
         let next = found.last.map_or(1, |last| last.index + 1);
         append(&wal, 90, next..next + 1, 30).unwrap_or_else(|error| panic!("{case}: {error}"));
@@ -50,7 +53,7 @@ impl Interrupted {
         disk.cut_power(Loss::Everything);
         let wal = try_open(disk).unwrap_or_else(|error| panic!("{case}, again: {error}"));
         assert_eq!(content(&wal), grown, "{case}");
-        all
+        has_last_batch
     }
 }
 
@@ -68,16 +71,16 @@ fn worn(entries: u64) -> FakeDisk {
     disk
 }
 
-/// Returns new and worn disks with different amounts of content. A batch of a few sectors fits into
-/// the current segment on some, and opens the next one on others.
+/// Returns new and recycled disks with different amounts of content. A batch of a few sectors fits
+/// into the current segment on some, and opens the next one on others.
 fn disks() -> Vec<FakeDisk> {
     [0, 1, 100, 101, 102, 103, 104].map(worn).into()
 }
 
 /// The batch is cut at every byte. After the cut there are zeros or remains of the file's earlier
-/// lives. The batch is within a segment or opens one.
+/// generations. The batch is within a segment or opens one.
 #[test]
-fn cut_at_every_byte_the_acknowledged_prefix_remains() {
+fn torn_batch_keeps_acknowledged_prefix() {
     let mut opening = std::collections::BTreeSet::new();
     for disk in disks() {
         let wal = open(&disk);
@@ -86,22 +89,25 @@ fn cut_at_every_byte_the_acknowledged_prefix_remains() {
         let interrupted = interrupt(disk, 1, |wal| {
             let _ = append(wal, 4, next..next + 2, 600);
         });
+
         let bytes = interrupted.disk.unsynced_bytes();
         let whole: Vec<u64> = (0..=bytes).filter(|cut| interrupted.check(Loss::After(*cut))).collect();
-        assert_eq!(whole, [bytes], "only a whole batch is one");
-        (0..100).for_each(|seed| {
+        assert_eq!(whole, [bytes], "only the complete batch is recovered");
+        for seed in 0..100 {
             interrupted.check(Loss::Sectors(seed));
-        });
+        }
+
         let disk = interrupted.disk.fork();
         disk.cut_power(Loss::After(bytes - 1));
         opening.extend(open(&disk).recovery().torn.clone().map(|torn| torn.offset == 512));
     }
+
     assert_eq!(opening.len(), 2, "some batches opened a segment, some did not");
 }
 
 /// The file ends within the last batch, at every possible byte.
 #[test]
-fn a_file_cut_short_within_the_last_batch_loses_only_that() {
+fn truncated_file_loses_only_the_last_batch() {
     for disk in disks() {
         let wal = open(&disk);
         let next = wal.state().last.map_or(1, |last| last.index + 1);
@@ -109,6 +115,7 @@ fn a_file_cut_short_within_the_last_batch_loses_only_that() {
         let interrupted = interrupt(disk, 1, |wal| {
             let _ = append(wal, 4, next..next + 2, 600);
         });
+
         let written = interrupted.disk.fork();
         let before = segment_files(&written);
         let old: Vec<_> = {
@@ -121,6 +128,7 @@ fn a_file_cut_short_within_the_last_batch_loses_only_that() {
         let new = written.contents(path);
         let first = old.iter().zip(&new).position(|(a, b)| a != b).unwrap();
         let last = old.iter().zip(&new).rposition(|(a, b)| a != b).unwrap();
+
         for cut in first / 512 * 512..=last {
             let disk = written.fork();
             disk.shorten(path, cut as u64);
@@ -132,12 +140,13 @@ fn a_file_cut_short_within_the_last_batch_loses_only_that() {
 /// A short batch and a long one that opens a segment are interrupted at every step. Whichever of
 /// their pages and sectors reached the disk, everything acknowledged is there.
 #[test]
-fn lost_pages_of_the_last_batch_lose_only_that() {
+fn lost_pages_affect_only_the_last_batch() {
     let mut interrupted_writes = 0;
     for start in [worn(0), worn(100)] {
         let wal = open(&start);
         let next = wal.state().last.map_or(1, |last| last.index + 1);
         drop(wal);
+
         for changes in 0.. {
             let disk = start.fork();
             let wal = open(&disk);
@@ -151,6 +160,7 @@ fn lost_pages_of_the_last_batch_lose_only_that() {
                 possible.push(content(&wal));
             }
             interrupted_writes += u32::from(disk.unsynced_bytes() > 40_000);
+
             for seed in 0..100 {
                 let loss = if seed % 2 == 0 { Loss::Pages(seed) } else { Loss::Sectors(seed) };
                 let disk = disk.fork();
@@ -168,6 +178,7 @@ fn lost_pages_of_the_last_batch_lose_only_that() {
             }
         }
     }
+
     assert_eq!(
         interrupted_writes, 2,
         "each time the long batch was interrupted between its write and its sync"
@@ -180,6 +191,7 @@ fn varied() -> (FakeDisk, Content) {
     let disk = FakeDisk::default();
     let wal = open(&disk);
     append(&wal, 1, 1..3, 300).unwrap();
+
     // Requests made in a callback are queued until it returns, and are therefore written as one
     // batch.
     let inner = wal.clone();
@@ -192,6 +204,7 @@ fn varied() -> (FakeDisk, Content) {
         inner.purge(id(1, 1));
     });
     append(&wal, 3, 6..8, 500).unwrap();
+
     let before = content(&wal);
     assert_eq!(before.entries.len(), 6);
     wal.close();
@@ -206,6 +219,7 @@ fn any_flipped_bit_is_harmless_or_refused() {
     let (disk, before) = varied();
     let mut refused = 0;
     let mut harmless = 0;
+
     for path in segment_files(&disk) {
         // This includes 40 bytes that have not been written yet.
         for bit in 0..(written_bytes(&disk, &path) + 40) * 8 {
@@ -225,15 +239,17 @@ fn any_flipped_bit_is_harmless_or_refused() {
             disk.flip(&path, bit);
         }
     }
+
     assert!(refused > 40_000 && harmless > 80, "{refused} refused, {harmless} harmless");
 }
 
-/// Bits are flipped in recycled files, in new sectors as well as in remains of earlier lives.
+/// Bits are flipped in recycled files, in new sectors as well as in remains of earlier generations.
 #[test]
 fn flipped_bits_in_recycled_files_are_harmless_or_refused() {
     let disk = worn(100);
     let before = content(&open(&disk));
     let mut refused = 0;
+
     for path in segment_files(&disk) {
         for bit in (0..disk.contents(&path).len() as u64 * 8).step_by(11) {
             disk.flip(&path, bit);
@@ -244,12 +260,13 @@ fn flipped_bits_in_recycled_files_are_harmless_or_refused() {
             disk.flip(&path, bit);
         }
     }
+
     assert!(refused > 500, "{refused} refused");
 }
 
 /// Whole sectors of an acknowledged batch contain garbage or zeros, and later batches follow them.
 #[test]
-fn garbage_and_lost_sectors_among_acknowledged_batches_are_refused() {
+fn damage_in_acknowledged_batches_is_rejected() {
     let disk = FakeDisk::default();
     let options = WalOptions { segment_bytes: 64 << 10, first_segment_bytes: 64 << 10, ..small() };
     let reopen = |disk: &FakeDisk| Wal::open(Arc::new(disk.clone()), Path::new(DIR), options.clone());
@@ -259,6 +276,7 @@ fn garbage_and_lost_sectors_among_acknowledged_batches_are_refused() {
     }
     append(&wal, 1, 20..21, 10).unwrap();
     drop(wal);
+
     let path = &segment_files(&disk)[0];
     let last = written_bytes(&disk, path) / 512 - 1;
     for sector in 0..last {
@@ -267,6 +285,7 @@ fn garbage_and_lost_sectors_among_acknowledged_batches_are_refused() {
         let error = reopen(&garbage).err().unwrap().to_string();
         assert!(error.contains(&format!("damaged at byte {}", sector * 512)), "{error}");
         assert!(error.contains("remove it from the cluster"), "{error}");
+
         let zeros = disk.fork();
         zeros.overwrite(path, sector * 512, &[0; 512]);
         assert!(reopen(&zeros).is_err(), "sector {sector}");
@@ -274,6 +293,7 @@ fn garbage_and_lost_sectors_among_acknowledged_batches_are_refused() {
         zeros.overwrite(path, (sector + 1) * 512, &[0xA7; 511].repeat(4)[..511]);
         assert!(reopen(&zeros).is_err(), "sector {sector} and the next");
     }
+
     let lost = disk.fork();
     lost.overwrite(path, (last - 1) * 512, &[0; 512]);
     lost.flip(path, last * 4096 + 77);
@@ -282,13 +302,14 @@ fn garbage_and_lost_sectors_among_acknowledged_batches_are_refused() {
 
 /// A segment that is missing, or belongs to another log or place, is detected.
 #[test]
-fn a_missing_or_foreign_segment_is_refused() {
+fn missing_or_foreign_segment_is_rejected() {
     let disk = FakeDisk::default();
     let wal = open(&disk);
     for index in 1..40 {
         append(&wal, 1, index..index + 1, 400).unwrap();
     }
     wal.close();
+
     let files = segment_files(&disk);
     assert!(files.len() > 4);
     for path in &files[..files.len() - 2] {
@@ -304,9 +325,11 @@ fn a_missing_or_foreign_segment_is_refused() {
         append(&wal, 2, index..index + 1, 400).unwrap();
     }
     wal.close();
+
     let copy = disk.fork();
     copy.overwrite(&files[1], 0, &other.contents(&files[1]));
     assert!(try_open(&copy).is_err());
+
     let moved = disk.fork();
     moved.overwrite(&files[1], 0, &disk.contents(&files[2]));
     assert!(try_open(&moved).is_err());

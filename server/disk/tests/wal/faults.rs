@@ -9,10 +9,11 @@ use super::*;
 /// Once the disk is full, all further writes are refused. After a restart with free space,
 /// everything acknowledged is there.
 #[test]
-fn a_full_disk_stops_the_log_and_loses_nothing() {
+fn full_disk_stops_the_log_without_loss() {
     let disk = FakeDisk::default();
     let wal = open(&disk);
     disk.limit_space(Some(20 << 10));
+
     let mut index = 1;
     let error = loop {
         match append(&wal, 1, index..index + 1, 400) {
@@ -23,6 +24,7 @@ fn a_full_disk_stops_the_log_and_loses_nothing() {
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     assert!(error.to_string().contains("could not prepare log segment"), "{error}");
     assert!(index > 20);
+
     let after = save_vote(&wal, 9).unwrap_err();
     assert_eq!((after.kind(), Some(after.to_string())), (io::ErrorKind::StorageFull, wal.stopped()));
     assert_eq!(wal.vote(), None);
@@ -36,11 +38,12 @@ fn a_full_disk_stops_the_log_and_loses_nothing() {
 
 /// A log that cannot create a segment does not start, and the error tells what to check.
 #[test]
-fn without_space_a_new_log_does_not_start() {
+fn new_log_fails_to_open_without_space() {
     let disk = FakeDisk::default();
     disk.limit_space(Some(100));
     let error = try_open(&disk).err().unwrap().to_string();
     assert!(error.contains("could not prepare a log segment in /data/log"), "{error}");
+
     disk.limit_space(None);
     append(&open(&disk), 1, 1..2, 10).unwrap();
 }
@@ -48,19 +51,21 @@ fn without_space_a_new_log_does_not_start() {
 /// A failure to prepare a segment in advance is not fatal. Once there is space, the segment is
 /// prepared when it is needed.
 #[test]
-fn preparing_ahead_may_fail() {
-    let troubles = Arc::new(Mutex::new(Vec::new()));
-    let hear = troubles.clone();
+fn failed_segment_preparation_is_not_fatal() {
+    let warnings = Arc::new(Mutex::new(Vec::new()));
+    let recorded = warnings.clone();
     let observer = Observer::new(move |event| {
         if let WalEvent::Trouble(text) = event {
-            hear.lock().push(text.to_owned());
+            recorded.lock().push(text.to_owned());
         }
     });
     let disk = FakeDisk::default();
     let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), WalOptions { observer, ..small() }).unwrap();
+
     disk.limit_space(Some(1 << 10));
     append(&wal, 1, 1..2, 800).unwrap();
-    assert_eq!(troubles.lock().len(), 1, "{troubles:?}");
+    assert_eq!(warnings.lock().len(), 1, "{warnings:?}");
+
     disk.limit_space(None);
     append(&wal, 1, 2..20, 800).unwrap();
     assert_eq!(wal.stopped(), None);
@@ -74,9 +79,11 @@ fn short_writes_are_completed() {
     disk.limit_writes(Some(100));
     let wal = open(&disk);
     append(&wal, 1, 1..4, 700).unwrap();
+
     disk.die_after(10);
     assert!(append(&wal, 1, 4..6, 700).is_err());
     assert!(disk.unsynced_bytes() == 1000);
+
     disk.end_faults();
     let wal = open(&disk);
     assert_eq!(wal.state().last, Some(id(1, 3)));
@@ -88,24 +95,26 @@ fn short_writes_are_completed() {
 /// After a failed sync, all waiting callers get an error, nothing is retried, and no success is
 /// reported.
 #[test]
-fn a_failed_sync_breaks_the_log() {
+fn failed_sync_stops_the_log() {
     let disk = FakeDisk::default();
     let wal = open(&disk);
     append(&wal, 1, 1..2, 10).unwrap();
-    let said = Arc::new(Mutex::new(Vec::new()));
-    let inner = wal.clone();
+
+    let results = Arc::new(Mutex::new(Vec::new()));
+    let handle = wal.clone();
     let failing = disk.clone();
-    let hear = said.clone();
+    let recorded = results.clone();
     wal.save_vote(vote(1), move |first| {
         assert!(first.is_ok());
         failing.fail_sync_after(0);
         for index in 2..5 {
-            let hear = hear.clone();
-            let done = move |outcome: io::Result<()>| hear.lock().push((index, outcome.is_ok()));
-            inner.append(vec![entry(id(1, index), 10)], done);
+            let recorded = recorded.clone();
+            let done = move |outcome: io::Result<()>| recorded.lock().push((index, outcome.is_ok()));
+            handle.append(vec![entry(id(1, index), 10)], done);
         }
     });
-    assert_eq!(*said.lock(), [(2, false), (3, false), (4, false)]);
+    assert_eq!(*results.lock(), [(2, false), (3, false), (4, false)]);
+
     let syncs = disk.syncs();
     assert!(append(&wal, 1, 5..6, 10).is_err() && save_vote(&wal, 2).is_err());
     wal.truncate_after(None);
@@ -118,7 +127,7 @@ fn a_failed_sync_breaks_the_log() {
 /// After a failed sync, a restart may read data that is only in the page cache. Everything that it
 /// recovers must survive a power cut.
 #[test]
-fn what_recovery_finds_after_a_failed_sync_it_makes_durable() {
+fn recovery_after_failed_sync_makes_data_durable() {
     for size in [10, 1500, 20_000] {
         let disk = FakeDisk::default();
         let wal = open(&disk);
@@ -127,27 +136,31 @@ fn what_recovery_finds_after_a_failed_sync_it_makes_durable() {
         assert!(append(&wal, 1, 2..3, size).is_err() || size > 1500);
         drop(wal);
         disk.end_faults();
+
         let found = content(&open(&disk));
         disk.cut_power(Loss::Everything);
         assert_eq!(content(&open(&disk)), found, "payload of {size}");
     }
 }
 
-/// Segment files are recycled through all their lives and then replaced. The log survives a power
-/// cut at every step.
+/// Segment files are recycled through all their generations and then replaced. The log survives a
+/// power cut at every step.
 #[test]
-fn recycled_files_never_give_back_old_entries() {
+fn recycled_files_never_yield_old_entries() {
     let disk = FakeDisk::default();
     let mut wal = open(&disk);
     let mut fresh = 0;
     let mut seen = std::collections::BTreeSet::new();
+
     for index in 1..1500 {
         append(&wal, index / 100, index..index + 1, (index as usize * 37) % 700).unwrap();
         wal.purge(id(index / 100, index.saturating_sub(3)));
         for path in segment_files(&disk) {
-            // This byte of the header is the number of the file's life, which is 0 in a new file.
+            // This byte of the header is the number of the file's generation, which is 0 in a new
+            // file.
             fresh += u32::from(seen.insert(path.clone()) && disk.contents(&path)[20 + 20] == 0);
         }
+
         if index % 7 == 0 {
             let before = content(&wal);
             assert_eq!(before.entries.len(), 3);
@@ -155,8 +168,9 @@ fn recycled_files_never_give_back_old_entries() {
             wal = open(&disk);
             assert_eq!(content(&wal), before);
         }
-        assert!(segment_files(&disk).len() <= 5, "purged files go");
+        assert!(segment_files(&disk).len() <= 5, "purged files are removed");
     }
+
     let all = seen.len();
     let fresh = fresh as usize;
     assert!(all > 100 && fresh < all, "of {all} segments {fresh} were new files");
@@ -165,7 +179,7 @@ fn recycled_files_never_give_back_old_entries() {
 /// A process may die at any step while it begins a new segment. The next process can rely on the
 /// log, and so it survives a later power cut.
 #[test]
-fn a_segment_that_was_half_prepared_is_made_durable_before_use() {
+fn half_prepared_segment_is_synced_before_use() {
     for changes in 0..30 {
         let disk = FakeDisk::default();
         let wal = open(&disk);
@@ -173,10 +187,12 @@ fn a_segment_that_was_half_prepared_is_made_durable_before_use() {
         let _ = append(&wal, 1, 1..2, 600);
         drop(wal);
         disk.end_faults();
+
         let wal = open(&disk);
         let next = wal.state().last.map_or(1, |last| last.index + 1);
         append(&wal, 1, next..next + 1, 10).unwrap();
         let before = content(&wal);
+
         disk.cut_power(Loss::Everything);
         assert_eq!(content(&open(&disk)), before, "after {changes} changes");
     }
@@ -200,11 +216,12 @@ fn torn_segments_are_removed() {
 
 /// Only one process at a time can use the directory.
 #[test]
-fn the_directory_has_one_holder() {
+fn directory_lock_is_exclusive() {
     let disk = FakeDisk::default();
     let held = disk.lock(Path::new("/data")).unwrap();
     let error = disk.lock(Path::new("/data")).err().unwrap();
     assert!(error.to_string().contains("/data is in use by another process"), "{error}");
+
     drop(held);
     disk.lock(Path::new("/data")).unwrap();
 }

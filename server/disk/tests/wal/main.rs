@@ -67,11 +67,11 @@ fn save_vote(wal: &Wal, term: u64) -> io::Result<()> {
 /// Returns the outcome that `call` passes to its callback. The callback must run before `call`
 /// returns.
 fn outcome(call: impl FnOnce(Box<dyn FnOnce(io::Result<()>) + Send>)) -> io::Result<()> {
-    let said = Arc::new(Mutex::new(None));
-    let hear = said.clone();
-    call(Box::new(move |outcome| *hear.lock() = Some(outcome)));
-    let outcome = said.lock().take();
-    outcome.expect("the log answers before it returns where the caller is the worker")
+    let result = Arc::new(Mutex::new(None));
+    let slot = result.clone();
+    call(Box::new(move |outcome| *slot.lock() = Some(outcome)));
+    let outcome = result.lock().take();
+    outcome.expect("an inline log calls back before it returns")
 }
 
 /// The whole content of a log, for comparison.

@@ -81,13 +81,13 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        let now = Content { vote: None, purged: None, last: None, entries: Vec::new() };
-        Model { possible: vec![now.clone()], now, term: 1, committed: vec![None] }
+        let current = Content { vote: None, purged: None, last: None, entries: Vec::new() };
+        Model { possible: vec![current.clone()], now: current, term: 1, committed: vec![None] }
     }
 
     /// Sends a request to the log, and changes the model accordingly.
-    fn ask(&mut self, wal: &Wal, ask: Ask) {
-        match ask {
+    fn ask(&mut self, wal: &Wal, next_request: Ask) {
+        match next_request {
             Ask::Append { count, size, term } => {
                 self.term += term;
                 let next = self.now.last.map_or(1, |last| last.index + 1);
@@ -119,6 +119,7 @@ impl Model {
                 if self.now.purged.is_some_and(|purged| purged.index >= upto.index) {
                     return;
                 }
+
                 wal.purge(upto);
                 self.now.purged = Some(upto);
                 self.now.entries.retain(|(id, _)| id.index > upto.index);
@@ -129,6 +130,7 @@ impl Model {
                 wal.save_committed(self.now.last);
             }
         }
+
         self.possible.push(self.now.clone());
     }
 
@@ -162,18 +164,19 @@ fn run(steps: Vec<Step>, direct: bool, options: WalOptions) {
     let reopen = || Wal::open(Arc::new(disk.clone()), Path::new(DIR), options.clone());
     let mut wal = reopen().unwrap();
     let mut model = Model::new();
-    let mut end = None;
+    let mut pending_loss = None;
+
     for step in steps {
         match step {
-            Step::Do(ask) => model.ask(&wal, ask),
-            Step::Together(asks) => {
+            Step::Do(next_request) => model.ask(&wal, next_request),
+            Step::Together(requests) => {
                 // Requests made in a callback wait in the queue until it returns.
                 let shared = Arc::new(Mutex::new(model));
-                let inner = wal.clone();
-                let asked = shared.clone();
+                let handle = wal.clone();
+                let shared_model = shared.clone();
                 wal.append(Vec::new(), move |_| {
-                    for ask in asks {
-                        asked.lock().ask(&inner, ask);
+                    for next_request in requests {
+                        shared_model.lock().ask(&handle, next_request);
                     }
                 });
                 model = shared.lock().clone();
@@ -183,23 +186,24 @@ fn run(steps: Vec<Step>, direct: bool, options: WalOptions) {
                 // If the disk is about to fail, this attempt may fail too. It must not lose
                 // anything.
                 wal = reopen().unwrap_or_else(|_| {
-                    crash(&disk, end.take().flatten());
+                    crash(&disk, pending_loss.take().flatten());
                     reopen().unwrap()
                 });
                 model.recovered(&wal);
             }
             Step::Die { after, loss } => {
                 disk.die_after(after);
-                end = Some(loss);
+                pending_loss = Some(loss);
             }
             Step::FailSync => disk.fail_sync_after(0),
         }
+
         if wal.stopped().is_none() {
             model.check(&wal);
             model.acknowledged();
         } else {
             drop(wal);
-            crash(&disk, end.take().flatten());
+            crash(&disk, pending_loss.take().flatten());
             wal = reopen().unwrap();
             model.recovered(&wal);
         }
@@ -219,7 +223,7 @@ proptest! {
     /// After any crash, the log holds everything acknowledged, and possibly a first part of the
     /// pending requests.
     #[test]
-    fn the_log_is_a_list_that_survives(steps in prop::collection::vec(step(), 1..40), split: bool, large: bool, direct: bool) {
+    fn log_matches_list_model_across_crashes(steps in prop::collection::vec(step(), 1..40), split: bool, large: bool, direct: bool) {
         let batch_bytes_max = if split { 1500 } else { 4 << 20 };
         let segment_bytes = if large { 32 << 10 } else { 4 << 10 };
         run(steps, direct, WalOptions { batch_bytes_max, segment_bytes, ..small() });
