@@ -136,7 +136,7 @@ impl Observer {
 
     fn notify(&self, event: WalEvent<'_>) {
         if let Some(handler) = &self.0 {
-            hear(event);
+            handler(event);
         }
     }
 }

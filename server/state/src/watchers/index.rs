@@ -21,7 +21,7 @@ pub(super) struct Kinds {
 
 impl Kinds {
     pub fn of(event: &Event) -> Kinds {
-        Kinds { puts: !event.position.tombstone, deletes: event.position.tombstone }
+        Kinds { puts: !event.place.tombstone, deletes: event.place.tombstone }
     }
 
     pub fn any_of(self, other: Kinds) -> bool {
