@@ -36,14 +36,14 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             ("open", _) => drop(owners.insert(client, Arc::new(Owner::new(&command)?))),
             ("close", _) => drop(spawn_local(owners.remove(&client).ok_or("unknown client")?.close())),
             ("start", _) => {
-                let (sender, orders) = mpsc::channel(16);
-                let job = Job { id: id.clone(), linger: seconds(&command["linger"]), orders };
+                let (sender, operations) = mpsc::channel(16);
+                let job = Job { id: id.clone(), linger: seconds(&command["linger"]), orders: operations };
                 let task = spawn_local(run(owners[&client].clone(), command, job));
                 jobs.insert(id.clone(), (sender, task.abort_handle()));
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
             }
             ("cancel", Some((_, task))) => task.abort(),
-            (order, Some((sender, _))) => drop(sender.try_send(order.to_owned())),
+            (operation, Some((sender, _))) => drop(sender.try_send(operation.to_owned())),
             (_, None) => {}
         }
     }
@@ -127,8 +127,8 @@ async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
 async fn work_with_conversions(job: Job, locked: &mut Locked) -> Result<(), Error> {
     let mut work = Work::enter(job, locked);
 
-    while let Some(order) = work.next_conversion(locked, locked.release_requested()).await {
-        if order == "downgrade" {
+    while let Some(operation) = work.next_conversion(locked, locked.release_requested()).await {
+        if operation == "downgrade" {
             emit(&work.job.id, "downgrade", json!({ "token": locked.token() }));
             locked.downgrade().await?;
         } else if locked.upgrade().await? {
@@ -152,16 +152,16 @@ impl Work {
     }
 
     /// Works until a conversion is ordered. Returns `None` when the work is over.
-    async fn next_conversion(&mut self, held: &Held, asked: impl Future) -> Option<String> {
-        let mut asked = std::pin::pin!(asked);
-        let mut was_asked = false;
+    async fn next_conversion(&mut self, held: &Held, release_request: impl Future) -> Option<String> {
+        let mut release_request = std::pin::pin!(release_request);
+        let mut was_requested = false;
 
         while self.lost_at.is_none_or(|lost_at| now() < lost_at + self.job.linger) {
             self.tick(held);
             tokio::select! {
-                order = self.job.orders.recv() => return order.filter(|order| order != "finish"),
-                _ = &mut asked, if !was_asked => {
-                    was_asked = true;
+                operation = self.job.orders.recv() => return operation.filter(|operation| operation != "finish"),
+                _ = &mut release_request, if !was_requested => {
+                    was_requested = true;
                     emit(&self.job.id, "asked", json!({}));
                 }
                 () = tokio::time::sleep(TICK) => {}

@@ -1,9 +1,9 @@
 //! One request for a lock or a term, from its first attempt to its end on the server. However the
 //! caller leaves, by a result, an error, a panic or a dropped future, the acquisition is ended.
 
-use tenure_proto::tenure::v1::acquisition::State as Listed;
-use tenure_proto::tenure::v1::election_resign_response::Outcome as Resigned;
-use tenure_proto::tenure::v1::release_lock_response::Outcome as Released;
+use tenure_proto::tenure::v1::acquisition::State as ReportedState;
+use tenure_proto::tenure::v1::election_resign_response::Outcome as ResignOutcome;
+use tenure_proto::tenure::v1::release_lock_response::Outcome as ReleaseOutcome;
 use tenure_proto::tenure::v1::{
     ElectionResignRequest, Guard, LeaveLockRequest, ReleaseLockRequest, WithdrawRequest,
 };
@@ -57,15 +57,16 @@ impl Acquisition {
     /// Starts an acquisition. A candidacy first waits for the end of another one with the same
     /// identity, because the server cannot keep two apart.
     pub async fn begin(identity: Identity, owns_session: bool) -> Result<Acquisition, Error> {
-        let begun = identity.session.life().wait_for(|ledger| {
+        let registered = identity.session.life().wait_for(|ledger| {
             let candidacy = identity.candidacy();
             if candidacy.as_ref().is_some_and(|candidacy| ledger.candidacies.contains(candidacy)) {
                 return None;
             }
+
             let id = ledger.begin().inspect(|_| ledger.candidacies.extend(candidacy));
             Some(id.map(|id| (id, ledger.tracks)))
         });
-        let (id, tracked) = begun.await?;
+        let (id, tracked) = registered.await?;
 
         if tracked {
             identity.session.life().needs_reports.notify_one();
@@ -96,7 +97,7 @@ impl Acquisition {
     }
 
     /// Returns the state in the session's latest report, or `None` if it is not listed.
-    pub fn listed(&self, ledger: &Ledger) -> Option<Listed> {
+    pub fn listed(&self, ledger: &Ledger) -> Option<ReportedState> {
         ledger.reported(self.id).map(|entry| entry.state())
     }
 
@@ -172,6 +173,7 @@ impl Acquisition {
     /// Releases the grant with this token. Returns whether that has ended the acquisition.
     async fn release(&self, token: i64) -> Result<bool, Error> {
         let Identity { session, kind, name, owner } = self.identity.clone();
+
         match kind {
             Kind::Lock => {
                 let request = ReleaseLockRequest {
@@ -181,17 +183,17 @@ impl Acquisition {
                     owner_id: owner,
                     acquisition_id: self.wire_id(),
                 };
-                let ask = |channel, request| async move { locks(channel).release(request).await };
-                let response = session.client().call(Repeat::Harmless, request, ask).await?;
-                Ok(response.outcome() == Released::Released)
+                let send = |channel, request| async move { locks(channel).release(request).await };
+                let response = session.client().call(Repeat::Harmless, request, send).await?;
+                Ok(response.outcome() == ReleaseOutcome::Released)
             }
             Kind::Term => {
                 let request = ElectionResignRequest { name, token, ..ElectionResignRequest::default() };
-                let ask = |channel, request| async move { elections(channel).resign(request).await };
-                let response = session.client().call(Repeat::Harmless, request, ask).await?;
+                let send = |channel, request| async move { elections(channel).resign(request).await };
+                let response = session.client().call(Repeat::Harmless, request, send).await?;
                 // RESIGNED also confirms another caller's Resign with `stand_again`, which keeps
                 // a tracked acquisition alive.
-                Ok(response.outcome() == Resigned::Resigned && !self.tracked)
+                Ok(response.outcome() == ResignOutcome::Resigned && !self.tracked)
             }
         }
     }
@@ -199,18 +201,19 @@ impl Acquisition {
     /// Ends the acquisition in any state.
     async fn leave(&self) -> Result<(), Error> {
         let Identity { session, kind, name, owner } = self.identity.clone();
+
         match kind {
             _ if self.tracked => session.life().end_acquisitions(vec![self.id]).await,
             Kind::Lock => {
                 let request =
                     LeaveLockRequest { names: vec![name], session_id: session.id(), owner_id: owner };
-                let ask = |channel, request| async move { locks(channel).leave(request).await };
-                session.client().call(Repeat::Harmless, request, ask).await.map(drop)
+                let send = |channel, request| async move { locks(channel).leave(request).await };
+                session.client().call(Repeat::Harmless, request, send).await.map(drop)
             }
             Kind::Term => {
                 let request = WithdrawRequest { name, session_id: session.id(), candidate_id: owner };
-                let ask = |channel, request| async move { elections(channel).withdraw(request).await };
-                session.client().call(Repeat::Harmless, request, ask).await.map(drop)
+                let send = |channel, request| async move { elections(channel).withdraw(request).await };
+                session.client().call(Repeat::Harmless, request, send).await.map(drop)
             }
         }
     }
@@ -238,14 +241,14 @@ impl Drop for Acquisition {
     fn drop(&mut self) {
         if self.ends_on_drop {
             let token = self.invalidate();
-            let rest = Acquisition {
+            let cleanup = Acquisition {
                 identity: self.identity.clone(),
                 held: self.held.take(),
                 follower: None,
                 ends_on_drop: false,
                 ..*self
             };
-            self.session().life().runtime.spawn(rest.end_in_background(token));
+            self.session().life().runtime.spawn(cleanup.end_in_background(token));
             return;
         }
 

@@ -16,15 +16,17 @@ pub(crate) fn split(addresses: &str) -> impl Iterator<Item = &str> {
 /// address, it is `https` if `tls` is set and `http` otherwise. The default port is 2379. An IPv6
 /// address may be written with or without brackets.
 pub fn url(address: &str, tls: bool) -> Result<String, Error> {
-    let wrong = |why: &str| Error::Setup(format!("{address:?} is no address of a member: {why}"));
+    let invalid = |reason: &str| Error::Setup(format!("invalid endpoint {address:?}: {reason}"));
+
     let text = address.trim();
     let (scheme, rest) = match text.split_once("://") {
         Some((scheme, rest)) => (scheme.to_ascii_lowercase(), rest),
         None => (if tls { "https" } else { "http" }.to_owned(), text),
     };
     if !matches!(scheme.as_str(), "http" | "https") {
-        return Err(wrong("it must begin with http:// or https://, or with the host"));
+        return Err(invalid("the scheme must be http or https"));
     }
+
     let rest = rest.trim_end_matches('/');
     let (host, port) = match rest.rsplit_once(':') {
         _ if rest.parse::<Ipv6Addr>().is_ok() => (format!("[{rest}]"), None),
@@ -35,18 +37,20 @@ pub fn url(address: &str, tls: bool) -> Result<String, Error> {
         None => PORT,
         Some(port) => match port.parse() {
             Ok(port @ 1..) => port,
-            _ => return Err(wrong("the port must be a number from 1 to 65535")),
+            _ => return Err(invalid("the port must be a number from 1 to 65535")),
         },
     };
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let valid = match bracketed {
         Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-        None => !host.is_empty() && host.bytes().all(plain),
+        None => !host.is_empty() && host.bytes().all(is_host_byte),
     };
     if !valid {
-        return Err(wrong("write host:port, such as 127.0.0.1:2379 or [::1]:2379"));
+        return Err(invalid("expected host:port, such as 127.0.0.1:2379 or [::1]:2379"));
     }
+
     Ok(format!("{scheme}://{host}:{port}"))
 }
 
@@ -55,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_understood_as_people_write_them() {
+    fn url_accepts_common_notations_and_rejects_others() {
         for (address, expected) in [
             ("127.0.0.1:2379", "http://127.0.0.1:2379"),
             (" db-1.example ", "http://db-1.example:2379"),
@@ -70,11 +74,13 @@ mod tests {
             assert_eq!(url(address, false).as_deref(), Ok(expected), "{address:?}");
         }
         assert_eq!(url("db-1", true).as_deref(), Ok("https://db-1:2379"));
+
         for address in
             ["", ":2379", "db:", "db:0", "db:http", "db:99999", "unix:///run/x", "a b", "db/path", "[db]"]
         {
             assert!(url(address, false).is_err(), "{address:?}");
         }
+
         assert_eq!(split(" a:1, b:2 c:3,,\n").collect::<Vec<_>>(), ["a:1", "b:2", "c:3"]);
     }
 }

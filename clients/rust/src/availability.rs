@@ -28,19 +28,23 @@ impl Client {
     /// Asks all members for their status, including those that this client was not given. Takes at
     /// most three seconds.
     pub async fn availability(&self) -> Availability {
-        let given = self.channels();
-        let known = futures::future::join_all(given.iter().map(|channel| status(channel.clone()))).await;
-        let Some(first) = known.iter().position(Option::is_some) else {
-            return Availability { members: given.len(), answering: 0, leader: false };
+        let channels = self.channels();
+        let responses =
+            futures::future::join_all(channels.iter().map(|channel| status(channel.clone()))).await;
+        let Some(first) = responses.iter().position(Option::is_some) else {
+            return Availability { members: channels.len(), answering: 0, leader: false };
         };
-        let answering: BTreeSet<u64> = known.iter().flatten().map(member_id).collect();
-        let members = members(given[first].clone()).await;
-        let others = members.iter().filter(|member| !answering.contains(&member.id));
+
+        // Query the members that are not among the configured endpoints too.
+        let responding: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
+        let members = members(channels[first].clone()).await;
+        let others = members.iter().filter(|member| !responding.contains(&member.id));
         let others = futures::future::join_all(others.map(|member| self.reach(member))).await;
-        let all: Vec<&StatusResponse> = known.iter().chain(&others).flatten().collect();
-        let answering = all.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
-        let leader = all.iter().any(|status| status.leader != 0);
-        Availability { members: members.len().max(answering), answering, leader }
+
+        let statuses: Vec<&StatusResponse> = responses.iter().chain(&others).flatten().collect();
+        let responding = statuses.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
+        let leader = statuses.iter().any(|status| status.leader != 0);
+        Availability { members: members.len().max(responding), answering: responding, leader }
     }
 
     /// Asks a member for its status, at the first client URL that it advertises.
@@ -51,16 +55,16 @@ impl Client {
 
 async fn status(channel: Channel) -> Option<StatusResponse> {
     let mut client = MaintenanceClient::new(channel);
-    let answer = tokio::time::timeout(ANSWER_MAX, client.status(StatusRequest {})).await;
-    Some(answer.ok()?.ok()?.into_inner())
+    let response = tokio::time::timeout(ANSWER_MAX, client.status(StatusRequest {})).await;
+    Some(response.ok()?.ok()?.into_inner())
 }
 
 /// Returns the members known to the contacted one. This needs no leader.
 async fn members(channel: Channel) -> Vec<Member> {
     let mut client = ClusterClient::new(channel);
-    let question = client.member_list(MemberListRequest { linearizable: false });
-    match tokio::time::timeout(ANSWER_MAX, question).await {
-        Ok(Ok(answer)) => answer.into_inner().members,
+    let request = client.member_list(MemberListRequest { linearizable: false });
+    match tokio::time::timeout(ANSWER_MAX, request).await {
+        Ok(Ok(response)) => response.into_inner().members,
         _ => Vec::new(),
     }
 }

@@ -20,9 +20,9 @@ impl Default for Backoff {
 impl Backoff {
     /// Returns a random delay. Its limit is 50 ms at first and doubles with each call, up to 2 s.
     pub fn pause(&mut self) -> Duration {
-        let pause = self.bound.mul_f64(rand::random_range(0.0..1.0));
+        let delay = self.bound.mul_f64(rand::random_range(0.0..1.0));
         self.bound = (self.bound * 2).min(MOST);
-        pause
+        delay
     }
 }
 
@@ -31,11 +31,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_their_bound_and_no_further() {
+    fn delays_stay_within_the_growing_limit() {
         let mut backoff = Backoff::default();
         for exponent in 0..12 {
-            let bound = (FIRST * (1 << exponent)).min(MOST);
-            assert!(backoff.pause() <= bound);
+            let limit = (FIRST * (1 << exponent)).min(MOST);
+            assert!(backoff.pause() <= limit);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tenure_proto::tenure::v1::{Instance, Registration};
 
-/// Number of pieces of work in progress from this client, by service and id.
+/// Number of requests in flight from this client, by service and id.
 #[derive(Clone, Default)]
 pub(crate) struct Balance {
     under_way: Arc<Mutex<HashMap<(String, String), u32>>>,
@@ -16,30 +16,34 @@ pub(crate) struct Balance {
 
 impl Balance {
     pub fn pick(&self, instances: &[Instance]) -> Option<Picked> {
-        let able: Vec<&Instance> = instances
+        let eligible: Vec<&Instance> = instances
             .iter()
             .filter(|instance| instance.weight > 0 && instance.registration.is_some())
             .collect();
-        let draw = || rand::random_range(0..able.len());
-        let (one, other) = match able.len() {
+        let draw = || rand::random_range(0..eligible.len());
+        let (first, second) = match eligible.len() {
             0 => return None,
-            1 => (able[0], able[0]),
-            _ => (able[draw()], able[draw()]),
+            1 => (eligible[0], eligible[0]),
+            _ => (eligible[draw()], eligible[draw()]),
         };
-        let mut under_way = self.under_way.lock();
-        let busy = |instance: &Instance| {
-            let count = under_way.get(&key(instance)).copied().unwrap_or_default();
+
+        let mut in_flight = self.under_way.lock();
+        let load = |instance: &Instance| {
+            let count = in_flight.get(&key(instance)).copied().unwrap_or_default();
             f64::from(count + 1) / f64::from(instance.weight)
         };
-        let chosen = if busy(other) < busy(one) { other } else { one };
-        *under_way.entry(key(chosen)).or_default() += 1;
+        let chosen = if load(second) < load(first) { second } else { first };
+
+        *in_flight.entry(key(chosen)).or_default() += 1;
         Some(Picked { instance: chosen.clone(), balance: self.clone() })
     }
 }
 
 fn key(instance: &Instance) -> (String, String) {
     let registration = instance.registration.as_ref();
-    registration.map(|one| (one.service.clone(), one.id.clone())).unwrap_or_default()
+    registration
+        .map(|registration| (registration.service.clone(), registration.id.clone()))
+        .unwrap_or_default()
 }
 
 /// An instance that was picked for a piece of work. The work counts as in progress until this value
@@ -56,18 +60,18 @@ impl Picked {
 
     /// Returns the instance's own description of itself.
     pub fn registration(&self) -> &Registration {
-        self.instance.registration.as_ref().expect("only those that have one are picked")
+        self.instance.registration.as_ref().expect("picked instances have a registration")
     }
 }
 
 impl Drop for Picked {
     fn drop(&mut self) {
-        let mut under_way = self.balance.under_way.lock();
+        let mut in_flight = self.balance.under_way.lock();
         let key = key(&self.instance);
-        if let Some(count) = under_way.get_mut(&key) {
+        if let Some(count) = in_flight.get_mut(&key) {
             *count -= 1;
             if *count == 0 {
-                under_way.remove(&key);
+                in_flight.remove(&key);
             }
         }
     }
@@ -83,16 +87,18 @@ mod tests {
     }
 
     #[test]
-    fn work_is_spread_by_weight_and_by_what_is_under_way() {
-        let balance = Balance::default();
-        assert!(balance.pick(&[]).is_none());
-        assert!(balance.pick(&[instance("out", 0)]).is_none());
-        let all = [instance("small", 100), instance("large", 300), instance("out", 0)];
-        let held: Vec<Picked> = (0..400).filter_map(|_| balance.pick(&all)).collect();
-        let large = held.iter().filter(|picked| picked.registration().id == "large").count();
-        assert!((250..350).contains(&large), "{large} of 400 went to the one that takes three quarters");
-        assert!(held.iter().all(|picked| picked.registration().id != "out"));
-        drop(held);
-        assert!(balance.under_way.lock().is_empty());
+    fn pick_spreads_load_by_weight_and_requests_in_flight() {
+        let balancer = Balance::default();
+        assert!(balancer.pick(&[]).is_none());
+        assert!(balancer.pick(&[instance("out", 0)]).is_none());
+
+        let instances = [instance("small", 100), instance("large", 300), instance("out", 0)];
+        let picks: Vec<Picked> = (0..400).filter_map(|_| balancer.pick(&instances)).collect();
+        let large = picks.iter().filter(|picked| picked.registration().id == "large").count();
+        assert!((250..350).contains(&large), "expected about 300 of 400 picks, got {large}");
+        assert!(picks.iter().all(|picked| picked.registration().id != "out"));
+
+        drop(picks);
+        assert!(balancer.under_way.lock().is_empty());
     }
 }

@@ -36,7 +36,7 @@ pub struct CheckTimes {
     pub every: Duration,
     /// Time after which a check without a result has failed.
     pub timeout: Duration,
-    /// Number of checks that must fail in a row before the instance is sent no more work.
+    /// Number of checks that must fail in a row before the instance stops receiving traffic.
     pub failures: u32,
 }
 
@@ -55,26 +55,28 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub fn new<A, R>(times: CheckTimes, ask: impl Fn() -> A + Send + Sync + 'static) -> Check
+    pub fn new<A, R>(times: CheckTimes, probe: impl Fn() -> A + Send + Sync + 'static) -> Check
     where
         A: Future<Output = R> + Send + 'static,
         R: Into<CheckResult> + 'static,
     {
-        Check { times, ask: Arc::new(move || ask().map(Into::into).boxed()) }
+        Check { times, ask: Arc::new(move || probe().map(Into::into).boxed()) }
     }
 
     /// Checks for as long as it is polled, and reports changes of the health.
     pub async fn run(self, report: impl Fn(CheckResult)) {
-        let mut judge = Judge::new(self.times.failures);
-        let mut times = interval(self.times.every.max(Duration::from_millis(1)));
-        times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tracker = Judge::new(self.times.failures);
+        let mut ticker = interval(self.times.every.max(Duration::from_millis(1)));
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
-            times.tick().await;
+            ticker.tick().await;
             let check = AssertUnwindSafe(async { (self.ask)().await }).catch_unwind();
             let check = check.map(|result| result.unwrap_or_else(|_| Err("the check panicked").into()));
             let result = timeout(self.times.timeout, check).await;
-            let late = || Err(format!("no answer in {:?}", self.times.timeout)).into();
-            if let Some(changed) = judge.hear(result.unwrap_or_else(|_| late())) {
+
+            let timed_out = || Err(format!("timed out after {:?}", self.times.timeout)).into();
+            if let Some(changed) = tracker.hear(result.unwrap_or_else(|_| timed_out())) {
                 report(changed);
             }
         }
@@ -97,10 +99,11 @@ impl Judge {
     /// Returns the new health if it has changed.
     fn hear(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
-        let counts = self.failures == 0 || self.failures >= self.failures_max;
-        if !counts || result.health == self.health {
+        let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;
+        if !is_confirmed || result.health == self.health {
             return None;
         }
+
         self.health = result.health;
         result.note = result.note.chars().take(NOTE_MAX).collect();
         Some(result)
@@ -118,26 +121,41 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_flaps_is_reported_only_when_it_stays_bad() {
-        let mut judge = Judge::new(3);
-        let bad = || CheckResult::from(Err("x".repeat(500)));
-        let heard = [bad(), passing(), bad(), bad(), passing(), bad(), bad(), bad(), bad()];
-        let told: Vec<_> = heard.map(|result| judge.hear(result).map(|told| told.health)).into();
+    fn flapping_target_is_reported_only_after_repeated_failures() {
+        let mut tracker = Judge::new(3);
+        let failing = || CheckResult::from(Err("x".repeat(500)));
+        let results = [
+            failing(),
+            passing(),
+            failing(),
+            failing(),
+            passing(),
+            failing(),
+            failing(),
+            failing(),
+            failing(),
+        ];
+
+        let reported: Vec<_> =
+            results.map(|result| tracker.hear(result).map(|reported| reported.health)).into();
+
         let mut expected = vec![None; 9];
         (expected[1], expected[7]) = (Some(Health::Passing), Some(Health::Critical));
-        assert_eq!(told, expected);
-        assert_eq!(judge.hear(passing()), Some(passing()));
-        let note = [bad(), bad(), bad()].map(|result| judge.hear(result)).into_iter().flatten().next();
+        assert_eq!(reported, expected);
+        assert_eq!(tracker.hear(passing()), Some(passing()));
+
+        let note =
+            [failing(), failing(), failing()].map(|result| tracker.hear(result)).into_iter().flatten().next();
         assert_eq!(note.unwrap().note.len(), NOTE_MAX);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_check_that_hangs_fails_and_is_repeated() {
-        let asked = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-        let count = asked.clone();
+    async fn hanging_check_times_out_and_is_repeated() {
+        let calls = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+        let counter = calls.clone();
         let times = CheckTimes { failures: 2, ..CheckTimes::default() };
         let check = Check::new(times, move || {
-            let number = count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let number = counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             async move {
                 if number < 3 {
                     std::future::pending::<()>().await;
@@ -145,11 +163,13 @@ mod tests {
                 Ok::<(), String>(())
             }
         });
-        let (tell, mut told) = tokio::sync::mpsc::channel(10);
-        let running = tokio::spawn(check.run(move |result| tell.try_send(result).unwrap()));
-        assert_eq!(told.recv().await.unwrap(), Err("no answer in 2s").into());
-        assert_eq!(told.recv().await.unwrap(), passing());
-        assert_eq!(asked.load(std::sync::atomic::Ordering::Relaxed), 4);
-        running.abort();
+
+        let (sender, mut results) = tokio::sync::mpsc::channel(10);
+        let task = tokio::spawn(check.run(move |result| sender.try_send(result).unwrap()));
+
+        assert_eq!(results.recv().await.unwrap(), Err("timed out after 2s").into());
+        assert_eq!(results.recv().await.unwrap(), passing());
+        assert_eq!(calls.load(std::sync::atomic::Ordering::Relaxed), 4);
+        task.abort();
     }
 }

@@ -1,4 +1,4 @@
-//! A connection to a cluster. Sends a call to one member after another until one answers, for as
+//! A connection to a cluster. Sends a call to one member after another until one responds, for as
 //! long as the kind of call allows. The requests themselves are built in the other files.
 
 use std::future::Future;
@@ -87,8 +87,8 @@ impl Client {
 
     /// Replaces the token by a new one.
     pub(crate) async fn log_in(&self) -> Result<(), Error> {
-        let ask = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };
-        self.open(ask).await.map(drop)
+        let send = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };
+        self.open(send).await.map(drop)
     }
 
     /// Returns the members' addresses as they were given.
@@ -98,22 +98,24 @@ impl Client {
 
     /// Asks every member for its status. Members that do not answer are included, with an error.
     pub async fn status(&self) -> Vec<MemberStatus> {
-        let asked = self.shared.pool.members().iter().map(|member| async {
+        let queries = self.shared.pool.members().iter().map(|member| async {
             if self.lifecycle().is_closed() {
                 return MemberStatus { address: member.address.clone(), status: Err(Error::Closed) };
             }
 
-            let ask = |channel| async move { MaintenanceClient::new(channel).status(StatusRequest {}).await };
-            let answer = self.authenticated(self.pool().channel(member), ask);
-            let answer = tokio::time::timeout(self.options().attempt_timeout, answer);
-            let status = match answer.await {
+            let send =
+                |channel| async move { MaintenanceClient::new(channel).status(StatusRequest {}).await };
+            let call = self.authenticated(self.pool().channel(member), send);
+            let call = tokio::time::timeout(self.options().attempt_timeout, call);
+            let status = match call.await {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(fault)) => Err(fault.into_error(&member.address)),
-                Err(_) => Err(Error::Unavailable(format!("{} did not answer", member.address))),
+                Err(_) => Err(Error::Unavailable(format!("{} did not respond", member.address))),
             };
             MemberStatus { address: member.address.clone(), status }
         });
-        futures::future::join_all(asked).await
+
+        futures::future::join_all(queries).await
     }
 
     pub(crate) fn channels(&self) -> Vec<Channel> {
@@ -140,83 +142,83 @@ impl Client {
     }
 
     /// Sends a request and returns the response.
-    pub(crate) async fn call<M, T, F, A>(&self, repeat: Repeat, message: M, ask: F) -> Result<T, Error>
+    pub(crate) async fn call<M, T, F, A>(&self, retry: Repeat, message: M, send: F) -> Result<T, Error>
     where
         M: Clone,
         F: Fn(Channel, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.wait(Duration::ZERO, repeat, message, ask).await
+        self.wait(Duration::ZERO, retry, message, send).await
     }
 
-    /// Like `call`, for a request that the server may hold for up to `span` before it answers.
+    /// Like `call`, for a request that the server may hold for up to `max_wait` before it answers.
     pub(crate) async fn wait<M, T, F, A>(
         &self,
-        span: Duration,
-        repeat: Repeat,
+        max_wait: Duration,
+        retry: Repeat,
         message: M,
-        ask: F,
+        send: F,
     ) -> Result<T, Error>
     where
         M: Clone,
         F: Fn(Channel, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.attempts(repeat, span, |channel, bound| {
+        self.attempts(retry, max_wait, |channel, timeout| {
             let mut request = Request::new(message.clone());
-            request.set_timeout(bound);
-            ask(channel, request)
+            request.set_timeout(timeout);
+            send(channel, request)
         })
         .await
-        .map(|(_, answer)| answer)
+        .map(|(_, response)| response)
     }
 
     /// Like `call`, for a response that is an endless stream. The time limit applies to its start.
-    /// Also returns the member's turn, for [`Client::receive`].
-    pub(crate) async fn open<T, F, A>(&self, ask: F) -> Result<(Turn, T), Error>
+    /// Also returns the route to the member, for [`Client::receive`].
+    pub(crate) async fn open<T, F, A>(&self, send: F) -> Result<(Turn, T), Error>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.attempts(Repeat::Harmless, Duration::ZERO, |channel, _| ask(channel)).await
+        self.attempts(Repeat::Harmless, Duration::ZERO, |channel, _| send(channel)).await
     }
 
-    /// Sends a request to the current member once, with the time limit `bound`. If the member does
+    /// Sends a request to the current member once, with the time limit `timeout`. If the member does
     /// not answer, later calls go to the next one.
-    pub(crate) async fn once<T, F, A>(&self, bound: Duration, ask: F) -> Result<(Turn, T), Fault>
+    pub(crate) async fn once<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Turn, T), Fault>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
         let pool = self.pool();
-        let turn = pool.turn();
-        let member = pool.member(turn);
-        let give_up = Moment::now().after(bound);
+        let route = pool.turn();
+        let member = pool.member(route);
+        let deadline = Moment::now().after(timeout);
 
         // Boxed, because the futures of callers would otherwise grow by several copies of it.
-        let response = Box::pin(async { self.authenticated(pool.channel(member), ask).await });
+        let response = Box::pin(async { self.authenticated(pool.channel(member), send).await });
         let response = tokio::select! {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Answered(Error::Closed)),
-            response = tokio::time::timeout(bound, response) => response,
+            response = tokio::time::timeout(timeout, response) => response,
         };
         let fault = match response {
             Ok(Ok(response)) => {
                 pool.reached();
-                return Ok((turn, response));
+                return Ok((route, response));
             }
             Ok(Err(fault)) => fault.at(&member.address),
-            Err(_) => Fault::Lost(format!("{} gave no answer within {bound:.1?}", member.address)),
+            Err(_) => Fault::Lost(format!("{} did not respond within {timeout:.1?}", member.address)),
         };
 
         tracing::debug!(member = member.address, ?fault, "attempt failed");
         match fault {
             Fault::Answered(_) => {}
-            Fault::Lost(_) if Moment::now() >= give_up => {
-                pool.reconnect(turn);
-                pool.abandon(turn);
+            Fault::Lost(_) if Moment::now() >= deadline => {
+                pool.reconnect(route);
+                pool.abandon(route);
             }
-            _ => pool.leave(turn),
+            _ => pool.leave(route),
         }
         if !matches!(fault, Fault::NotConnected(_)) {
             pool.reached();
@@ -225,7 +227,7 @@ impl Client {
     }
 
     /// Sends a request. If the member refuses the auth token, logs in and sends it once more.
-    async fn authenticated<T, F, A>(&self, channel: Channel, ask: F) -> Result<T, Fault>
+    async fn authenticated<T, F, A>(&self, channel: Channel, send: F) -> Result<T, Fault>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
@@ -237,30 +239,31 @@ impl Client {
         channel.prepare().await.map_err(login_failed)?;
 
         let token = channel.token();
-        match ask(channel.clone()).await {
+        match send(channel.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) if self.shared.login.is_needed_after(&status) => {}
             Err(status) => return Err(Fault::of(&status)),
         }
 
         channel.log_in(token).await.map_err(login_failed)?;
-        ask(channel).await.map(Response::into_inner).map_err(|status| self.fault(&status))
+        send(channel).await.map(Response::into_inner).map_err(|status| self.fault(&status))
     }
 
     /// Classifies a status. A refused auth token is not final if the client can log in.
     fn fault(&self, status: &Status) -> Fault {
-        match self.shared.login.is_needed_after(status) {
-            true => Fault::NotDone(status.message().to_owned()),
-            false => Fault::of(status),
+        if self.shared.login.is_needed_after(status) {
+            Fault::NotDone(status.message().to_owned())
+        } else {
+            Fault::of(status)
         }
     }
 
     /// Returns a stream's next message, or `None` if it must be reopened: it broke, its member was
-    /// abandoned, or it stayed silent until `limit`. Cancel-safe.
+    /// abandoned, or it stayed silent until `deadline`. Cancel-safe.
     pub(crate) async fn receive<T>(
         &self,
-        (turn, stream): &mut (Turn, Streaming<T>),
-        limit: Moment,
+        (route, stream): &mut (Turn, Streaming<T>),
+        deadline: Moment,
     ) -> Result<Option<T>, Error> {
         let fault = tokio::select! {
             biased;
@@ -270,62 +273,69 @@ impl Client {
                 Ok(None) => Fault::Lost("the member ended the stream".into()),
                 Err(status) => self.fault(&status),
             },
-            () = self.pool().abandoned(*turn) => return Ok(None),
-            () = tokio::time::sleep(limit.since(Moment::now())) => Fault::Lost("the stream is silent".into()),
+            () = self.pool().abandoned(*route) => return Ok(None),
+            () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),
         };
         if let Fault::Answered(error) = fault {
             return Err(error);
         }
 
-        tracing::debug!(member = self.pool().member(*turn).address, ?fault, "reopening a stream");
-        self.pool().leave(*turn);
+        tracing::debug!(member = self.pool().member(*route).address, ?fault, "reopening a stream");
+        self.pool().leave(*route);
         Ok(None)
     }
 
-    async fn attempts<T, F, A>(&self, repeat: Repeat, span: Duration, ask: F) -> Result<(Turn, T), Error>
+    async fn attempts<T, F, A>(&self, retry: Repeat, max_wait: Duration, send: F) -> Result<(Turn, T), Error>
     where
         F: Fn(Channel, Duration) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
         let start = Moment::now();
-        let give_up = start.after(span + self.options().request_timeout);
+        let deadline = start.after(max_wait + self.options().request_timeout);
         let mut backoff = Backoff::default();
         let mut attempt = 1;
-        let mut lost = false;
+        let mut outcome_unknown = false;
+
         loop {
-            let left = give_up.since(Moment::now());
-            let bound = match repeat {
-                Repeat::Harmless => left.min(span + self.options().attempt_timeout),
+            let remaining = deadline.since(Moment::now());
+            let timeout = match retry {
+                Repeat::Harmless => remaining.min(max_wait + self.options().attempt_timeout),
                 // An earlier timeout would gain nothing, as the call could not be sent again.
-                Repeat::IfNotDone => left,
+                Repeat::IfNotDone => remaining,
             };
-            let turn = self.pool().turn();
+
+            let route = self.pool().turn();
             let response = tokio::select! {
                 biased;
-                response = self.once(bound, |channel| ask(channel, bound)) => response,
+                response = self.once(timeout, |channel| send(channel, timeout)) => response,
                 // A waiting call cannot tell a frozen member from a long wait.
-                () = self.pool().abandoned(turn), if !span.is_zero() => {
+                () = self.pool().abandoned(route), if !max_wait.is_zero() => {
                     Err(Fault::Lost("the member stopped responding".into()))
                 }
             };
             let fault = match response {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(Fault::Answered(error)) => return Err(error),
-                Err(Fault::Lost(text)) if repeat == Repeat::IfNotDone => return Err(Error::Unknown(text)),
+                Err(Fault::Lost(text)) if retry == Repeat::IfNotDone => return Err(Error::Unknown(text)),
                 Err(fault) => fault,
             };
+
             // Pauses only after all members have failed in turn, as the next member may work.
-            let pause = if attempt % self.shared.pool.len() == 0 { backoff.pause() } else { Duration::ZERO };
-            lost |= matches!(fault, Fault::Lost(_));
+            let delay = if attempt % self.shared.pool.len() == 0 { backoff.pause() } else { Duration::ZERO };
+            outcome_unknown |= matches!(fault, Fault::Lost(_));
+
             // All members were tried, and none has ever accepted a connection.
-            let nobody = attempt >= self.shared.pool.len() && !self.shared.pool.was_reached();
-            let resume = Moment::now().after(pause);
-            if resume >= give_up || (nobody && resume >= start.after(self.options().first_contact_timeout)) {
+            let never_connected = attempt >= self.shared.pool.len() && !self.shared.pool.was_reached();
+            let resume = Moment::now().after(delay);
+            if resume >= deadline
+                || (never_connected && resume >= start.after(self.options().first_contact_timeout))
+            {
                 let error = fault.into_error(&format!("after {attempt} attempts"));
                 // An earlier attempt may have been executed, whatever the last one reported.
-                return Err(if lost { Error::Unknown(error.to_string()) } else { error });
+                return Err(if outcome_unknown { Error::Unknown(error.to_string()) } else { error });
             }
-            tokio::time::sleep(pause).await;
+
+            tokio::time::sleep(delay).await;
             attempt += 1;
         }
     }
@@ -337,7 +347,7 @@ impl Fault {
             Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
             Fault::NotDone(text) => Fault::NotDone(format!("{address}: {text}")),
             Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
-            answered => answered,
+            other => other,
         }
     }
 

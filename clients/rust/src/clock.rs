@@ -29,8 +29,8 @@ impl Moment {
         Moment(Duration::new(seconds, nanoseconds))
     }
 
-    pub fn after(self, span: Duration) -> Moment {
-        Moment(self.0.saturating_add(span))
+    pub fn after(self, duration: Duration) -> Moment {
+        Moment(self.0.saturating_add(duration))
     }
 
     /// Returns the time from `earlier` to this moment, or zero if this moment has passed by then.
@@ -39,17 +39,17 @@ impl Moment {
     }
 }
 
-/// Returns the Unix time in milliseconds by this machine's calendar clock, which may be wrong. Use
+/// Returns the Unix time in milliseconds by this machine's wall clock, which may be wrong. Use
 /// it only for display, and to distinguish a process from its predecessor.
 pub fn unix_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Converts a duration to the protocol's whole seconds. Rounds up, so that no TTL, delay or
 /// deadline is shorter than requested.
-pub fn whole_seconds(span: Duration) -> i64 {
-    i64::try_from(span.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX)
+pub fn whole_seconds(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX)
 }
 
 /// Converts the protocol's seconds to a duration. Negative values become zero.
@@ -61,10 +61,10 @@ pub fn seconds(count: i64) -> Duration {
 /// meanwhile.
 pub async fn sleep_until(moment: Moment) {
     loop {
-        let left = moment.since(Moment::now());
-        if left.is_zero() {
+        let remaining = moment.since(Moment::now());
+        if remaining.is_zero() {
             return;
         }
-        tokio::time::sleep(left.min(LOOK)).await;
+        tokio::time::sleep(remaining.min(LOOK)).await;
     }
 }

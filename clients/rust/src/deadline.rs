@@ -55,15 +55,16 @@ impl Deadline {
         if sent < self.sent {
             return;
         }
-        let faded = self.round_trip - self.round_trip / 8;
-        *self = Deadline { ttl, sent, round_trip: received.since(sent).max(faded) };
+
+        let decayed = self.round_trip - self.round_trip / 8;
+        *self = Deadline { ttl, sent, round_trip: received.since(sent).max(decayed) };
     }
 
     /// Returns the time for the next renewal: a third of the TTL after the last one, up to a tenth
-    /// earlier or later depending on `chance` (0 to 1). The variation keeps many sessions from
+    /// earlier or later depending on `jitter` (0 to 1). The variation keeps many sessions from
     /// renewing in step.
-    pub fn beat_at(&self, chance: f64) -> Moment {
-        self.sent.after((self.ttl / 3).mul_f64(0.9 + 0.2 * chance.clamp(0.0, 1.0)))
+    pub fn beat_at(&self, jitter: f64) -> Moment {
+        self.sent.after((self.ttl / 3).mul_f64(0.9 + 0.2 * jitter.clamp(0.0, 1.0)))
     }
 
     /// Returns the time limit for one renewal attempt, after which another member is asked.
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn fifteen_seconds_are_stopped_just_before_fourteen() {
+    fn ttl_of_15_s_stops_the_holder_before_14_s() {
         let deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(ms(3)));
         assert_eq!(deadline.stop_at().since(ORIGIN), ms(13_750));
         assert_eq!(deadline.beat_at(0.5).since(ORIGIN), ms(5_000));
@@ -123,20 +124,21 @@ mod tests {
         assert_eq!(deadline.phase(ORIGIN.after(ms(13_750))), Phase::Over);
     }
 
-    /// S9: after a suspend, the first look at the clock shows that the time is over, before
+    /// S9: after a suspend, the first read of the clock shows that the lease has expired, before
     /// anything else runs.
     #[test]
-    fn a_clock_that_jumped_ends_it_at_once() {
+    fn clock_jump_expires_the_lease_immediately() {
         let deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(ms(3)));
         assert_eq!(deadline.phase(ORIGIN.after(ms(6_000))), Phase::Held);
         assert_eq!(deadline.phase(ORIGIN.after(ms(3_600_000))), Phase::Over);
     }
 
     #[test]
-    fn late_answers_to_early_renewals_change_nothing() {
+    fn late_response_to_an_older_renewal_is_ignored() {
         let mut deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(ms(3)));
         deadline.renew(ms(15_000), ORIGIN.after(ms(5_000)), ORIGIN.after(ms(5_004)));
         let stop_at = deadline.stop_at();
+
         deadline.renew(ms(15_000), ORIGIN.after(ms(100)), ORIGIN.after(ms(5_100)));
         assert_eq!(deadline.stop_at(), stop_at);
     }
@@ -146,25 +148,26 @@ mod tests {
         /// rates within the drift, and whenever the server received the renewal. A rate is the
         /// number of seconds that a clock counts per true second.
         #[test]
-        fn the_holder_stops_before_the_server_lets_go(
+        fn holder_stops_before_the_server_expires_the_lease(
             ttl_ms in 1_000_u64..3_600_000,
-            there_ms in 0_u64..5_000,
-            back_ms in 0_u64..5_000,
-            ours in 0.8_f64..1.25,
+            request_ms in 0_u64..5_000,
+            response_ms in 0_u64..5_000,
+            client_rate in 0.8_f64..1.25,
             ratio in 0.8_f64..1.05,
         ) {
-            let theirs = ours * ratio;
+            let server_rate = client_rate * ratio;
             let ttl = ms(ttl_ms);
-            let received = ORIGIN.after(ms(there_ms + back_ms).mul_f64(ours));
+            let received = ORIGIN.after(ms(request_ms + response_ms).mul_f64(client_rate));
             let deadline = Deadline::confirmed(ttl, ORIGIN, received);
-            let true_stop_ms = deadline.limit().since(ORIGIN).as_secs_f64() * 1_000.0 / ours;
-            let true_end_ms = there_ms as f64 + ttl_ms as f64 / theirs;
+
+            let true_stop_ms = deadline.limit().since(ORIGIN).as_secs_f64() * 1_000.0 / client_rate;
+            let true_end_ms = request_ms as f64 + ttl_ms as f64 / server_rate;
             prop_assert!(true_stop_ms < true_end_ms, "stops after {true_stop_ms} ms, server ends after {true_end_ms} ms");
         }
 
         /// Shows that the previous test can fail: beyond the permitted drift there is no guarantee.
         #[test]
-        fn beyond_the_drift_there_is_no_promise(ttl_ms in 60_000_u64..3_600_000) {
+        fn excessive_drift_breaks_the_guarantee(ttl_ms in 60_000_u64..3_600_000) {
             let deadline = Deadline::confirmed(ms(ttl_ms), ORIGIN, ORIGIN);
             let true_end_ms = ttl_ms as f64 / 1.25;
             prop_assert!(deadline.stop_at().since(ORIGIN).as_secs_f64() * 1_000.0 > true_end_ms);
@@ -172,9 +175,9 @@ mod tests {
 
         /// For every TTL and response time, the order is renewal, doubt, stop, end.
         #[test]
-        fn everything_comes_in_its_order(ttl_ms in 1_000_u64..100_000, round_ms in 0_u64..100_000, chance in 0.0_f64..1.0) {
-            let deadline = Deadline::confirmed(ms(ttl_ms), ORIGIN, ORIGIN.after(ms(round_ms)));
-            prop_assert!(deadline.beat_at(chance) < deadline.doubtful_at());
+        fn renewal_doubt_stop_and_expiry_are_ordered(ttl_ms in 1_000_u64..100_000, round_trip_ms in 0_u64..100_000, jitter in 0.0_f64..1.0) {
+            let deadline = Deadline::confirmed(ms(ttl_ms), ORIGIN, ORIGIN.after(ms(round_trip_ms)));
+            prop_assert!(deadline.beat_at(jitter) < deadline.doubtful_at());
             prop_assert!(deadline.doubtful_at() < deadline.stop_at());
             prop_assert!(deadline.stop_at() < deadline.end_at());
         }

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use tenure_grpc::tenure_v1::elections_client::ElectionsClient;
-use tenure_proto::tenure::v1::acquisition::State as Listed;
+use tenure_proto::tenure::v1::acquisition::State as ReportedState;
 use tenure_proto::tenure::v1::campaign_event::Elected;
-use tenure_proto::tenure::v1::election_proclaim_response::Outcome as Proclaimed;
-use tenure_proto::tenure::v1::stand_response::Outcome as Standing;
+use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
+use tenure_proto::tenure::v1::stand_response::Outcome as StandOutcome;
 use tenure_proto::tenure::v1::{
     CampaignRequest, ElectionHistoryRequest, ElectionLeaderRequest, ElectionLeaderResponse,
     ElectionProclaimRequest, ElectionTerm, Handover,
@@ -46,7 +46,7 @@ const HISTORY_MAX: i64 = 1_000;
 ///             println!("leading, epoch {}, token {}", term.epoch(), term.token());
 ///             tokio::select! {
 ///                 () = serve() => {}
-///                 why = term.lost() => println!("stopping: {why}"),
+///                 error = term.lost() => println!("stopping: {error}"),
 ///                 handover = term.handover() => println!("{} is to take over", handover.to_candidate_id),
 ///             }
 ///         })
@@ -84,9 +84,9 @@ impl Election {
 
     /// Returns the leader and the candidates. If there is no leader, the response says why.
     pub async fn leader(&self) -> Result<ElectionLeaderResponse, Error> {
-        let question = ElectionLeaderRequest { name: self.name.clone(), detail: true };
-        let ask = |channel, request| async move { elections(channel).leader(request).await };
-        self.client.call(Repeat::Harmless, question, ask).await
+        let request = ElectionLeaderRequest { name: self.name.clone(), detail: true };
+        let send = |channel, request| async move { elections(channel).leader(request).await };
+        self.client.call(Repeat::Harmless, request, send).await
     }
 
     /// Observes the election from its current term or vacancy on. Each term and each vacancy is
@@ -104,15 +104,15 @@ impl Election {
     /// Returns the latest terms on record, newest first. `limit` is at most 1,000.
     pub async fn history(&self, limit: i64) -> Result<Vec<ElectionTerm>, Error> {
         let limit = limit.clamp(1, HISTORY_MAX);
-        let question = ElectionHistoryRequest { name: self.name.clone(), before_epoch: 0, limit };
-        let ask = |channel, request| async move { elections(channel).history(request).await };
-        Ok(self.client.call(Repeat::Harmless, question, ask).await?.terms)
+        let request = ElectionHistoryRequest { name: self.name.clone(), before_epoch: 0, limit };
+        let send = |channel, request| async move { elections(channel).history(request).await };
+        Ok(self.client.call(Repeat::Harmless, request, send).await?.terms)
     }
 }
 
 /// A candidate of an election. It stands while [`Candidate::run`] runs.
 #[derive(Clone)]
-#[must_use = "it does not stand before it is run"]
+#[must_use = "a candidate does not campaign until it is run"]
 pub struct Candidate {
     client: Client,
     request: CampaignRequest,
@@ -238,7 +238,7 @@ impl Candidate {
                 Ok(Some(leadership)) => return Ok(leadership),
                 Ok(None) | Err(Error::Lost(_)) => self.session.as_ref().map_or(Ok(()), Session::check)?,
                 Err(error) if error.is_transient() || error.is_exhausted() => {
-                    tracing::warn!(election = self.request.name, %error, "cannot stand; retrying");
+                    tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
                 }
                 Err(error) => return Err(error),
             }
@@ -248,7 +248,7 @@ impl Candidate {
 
     /// Waits for a valid term. Returns `None` after `wait`.
     async fn elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
-        let give_up = Moment::now().after(wait.unwrap_or(Duration::MAX));
+        let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),
             None => self.client.session(self.ttl).await?,
@@ -260,9 +260,10 @@ impl Candidate {
         let elected = tokio::select! {
             biased;
             loss = identity.session.lost() => return Err(identity.session.life().error(loss)),
-            elected = self.campaign(&identity, give_up) => elected?,
+            elected = self.campaign(&identity, deadline) => elected?,
             error = callers.deadlock(&identity) => return Err(error),
         };
+
         if elected.is_none() && self.session.is_none() {
             // If this fails, the session expires.
             let _ = identity.session.close().await;
@@ -271,13 +272,13 @@ impl Candidate {
     }
 
     /// Stands, with a new acquisition whenever one ends before its term could be used.
-    async fn campaign(&self, identity: &Identity, give_up: Moment) -> Result<Option<Leadership>, Error> {
+    async fn campaign(&self, identity: &Identity, deadline: Moment) -> Result<Option<Leadership>, Error> {
         let mut backoff = Backoff::default();
         loop {
             let mut acquisition = tokio::select! {
                 biased;
-                begun = Acquisition::begin(identity.clone(), self.session.is_none()) => begun?,
-                () = sleep_until(give_up) => return Ok(None),
+                acquisition = Acquisition::begin(identity.clone(), self.session.is_none()) => acquisition?,
+                () = sleep_until(deadline) => return Ok(None),
             };
             let session_id = identity.session.id();
             let request = CampaignRequest {
@@ -290,9 +291,10 @@ impl Candidate {
             let mut stream =
                 (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
             let elected = match &mut stream {
-                Some(stream) => stream.elected(give_up).await?,
-                None => self.stand(&acquisition, request, give_up).await?,
+                Some(stream) => stream.elected(deadline).await?,
+                None => self.stand(&acquisition, request, deadline).await?,
             };
+
             if let Some(elected) = elected
                 && let Ok(held) = acquisition.accept(elected.token, elected.guard)
             {
@@ -306,43 +308,43 @@ impl Candidate {
             drop(stream);
             identity.session.check()?;
             acquisition.discard().await;
-            if Moment::now() >= give_up {
+            if Moment::now() >= deadline {
                 return Ok(None);
             }
             tokio::time::sleep(backoff.pause()).await;
         }
     }
 
-    /// Waits until a tracked candidacy is elected. Returns `None` if it has ended, or at `give_up`.
+    /// Waits until a tracked candidacy is elected. Returns `None` if it has ended, or at `deadline`.
     async fn stand(
         &self,
         acquisition: &Acquisition,
         request: CampaignRequest,
-        give_up: Moment,
+        deadline: Moment,
     ) -> Result<Option<Elected>, Error> {
-        // Reports before this revision cannot contain news.
-        let mut news_from = 0;
+        // Reports before this revision cannot contain a change of this candidacy.
+        let mut min_revision = 0;
         loop {
             let response = match self.client.operate().stand(request.clone()).await {
                 Ok(response) => response,
                 Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),
-                Err(error) if error.is_transient() && Moment::now() < give_up => continue,
+                Err(error) if error.is_transient() && Moment::now() < deadline => continue,
                 Err(error) => return Err(error),
             };
-            if response.outcome() == Standing::Leading {
+            if response.outcome() == StandOutcome::Leading {
                 let guard = response.guard;
                 return Ok(response.term.map(|term| Elected { epoch: term.epoch, token: term.token, guard }));
             }
 
-            news_from = news_from.max(response.header.map_or(0, |header| header.revision));
-            let news = acquisition.session().life().wait_for(move |ledger| {
+            min_revision = min_revision.max(response.header.map_or(0, |header| header.revision));
+            let changed = acquisition.session().life().wait_for(move |ledger| {
                 let revision = ledger.report_revision();
-                (revision >= news_from && acquisition.listed(ledger) != Some(Listed::Waiting))
+                (revision >= min_revision && acquisition.listed(ledger) != Some(ReportedState::Waiting))
                     .then_some(revision)
             });
             tokio::select! {
-                revision = news => news_from = revision + 1,
-                () = sleep_until(give_up) => return Ok(None),
+                revision = changed => min_revision = revision + 1,
+                () = sleep_until(deadline) => return Ok(None),
             }
         }
     }
@@ -356,10 +358,10 @@ struct Leadership {
 
 impl Leadership {
     async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
-        let done = self.term.through(|| lead(self.term.clone())).await;
+        let result = self.term.through(|| lead(self.term.clone())).await;
         // The work is done even if no member answers. Resigning then continues in the background.
         let _ = self.acquisition.end().await;
-        done
+        result
     }
 }
 
@@ -399,12 +401,15 @@ impl Term {
         let name = self.name().to_owned();
         let token = self.token();
         let value = value.into();
-        let proclaim = ElectionProclaimRequest { name, token, seq, value };
-        let ask = |channel, request| async move { elections(channel).proclaim(request).await };
-        let done = self.session().client().call(Repeat::Harmless, proclaim, ask).await?;
-        match done.outcome() {
-            Proclaimed::NotCurrent => Err(Error::Stale("the term is over; nothing was proclaimed".into())),
-            Proclaimed::Proclaimed | Proclaimed::Superseded | Proclaimed::Unspecified => Ok(()),
+        let request = ElectionProclaimRequest { name, token, seq, value };
+
+        let send = |channel, request| async move { elections(channel).proclaim(request).await };
+        let response = self.session().client().call(Repeat::Harmless, request, send).await?;
+        match response.outcome() {
+            ProclaimOutcome::NotCurrent => Err(Error::Stale("cannot proclaim: the term has ended".into())),
+            ProclaimOutcome::Proclaimed | ProclaimOutcome::Superseded | ProclaimOutcome::Unspecified => {
+                Ok(())
+            }
         }
     }
 }

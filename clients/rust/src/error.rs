@@ -65,7 +65,7 @@ impl Error {
         matches!(self, Error::Unavailable(_) | Error::Unknown(_))
     }
 
-    /// Returns whether a quota or queue was full, which can pass.
+    /// Returns whether a quota or queue was full, which may be temporary.
     pub(crate) fn is_exhausted(&self) -> bool {
         matches!(self, Error::Refused { code: Code::ResourceExhausted, .. })
     }
@@ -100,6 +100,7 @@ impl Fault {
         let text = status.message();
         let reason = reason(status);
         let proposed = !NOT_PROPOSED.contains(&text) && !REASONS_NOT_PROPOSED.contains(&reason.as_str());
+
         match status.code() {
             _ if never_sent(status) => Fault::NotConnected(root_cause(status)),
             Code::Unavailable | Code::Unknown if !proposed => Fault::NotDone(text.to_owned()),
@@ -128,16 +129,16 @@ pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
         return response;
     }
 
-    let (code, advice) = match status {
+    let (code, hint) = match status {
         StatusCode::PAYLOAD_TOO_LARGE => (Code::ResourceExhausted, "; raise its limit for request bodies"),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Code::PermissionDenied, ""),
         _ => (Code::Unavailable, ""),
     };
-    Status::new(code, format!("a proxy responded with HTTP {status}{advice}")).into_http()
+    Status::new(code, format!("a proxy responded with HTTP {status}{hint}")).into_http()
 }
 
-/// Returns whether the request never left: no connection was made, or the connection closed while the request still waited for
-/// its turn, as happens when a server is stopped.
+/// Returns whether the request was never sent: no connection was made, or the connection closed
+/// while the request was still queued, as happens when a server is stopped.
 fn never_sent(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -153,15 +154,15 @@ fn never_sent(status: &Status) -> bool {
 /// between do not help users.
 fn root_cause(status: &Status) -> String {
     let mut cause: &dyn std::error::Error = status;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
     cause.to_string()
 }
 
 fn lost(status: &Status) -> String {
     let text = match status.source() {
-        Some(_) => format!("the connection broke ({})", root_cause(status)),
+        Some(_) => format!("connection lost ({})", root_cause(status)),
         None => status.message().to_owned(),
     };
 
@@ -231,9 +232,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_says_that_it_was_not_proposed_was_not_done() {
+    fn outcome_is_unknown_unless_the_request_was_not_proposed() {
         assert!(matches!(fault(Code::Unavailable, "etcdserver: no leader"), Fault::NotDone(_)));
         assert!(matches!(fault(Code::Unknown, "etcdserver: too many requests"), Fault::NotDone(_)));
+
         for text in
             ["etcdserver: leader changed", "etcdserver: request timed out", "etcdserver: server stopped", ""]
         {
@@ -250,14 +252,15 @@ mod tests {
             let page = Response::builder().status(status).body(Body::empty()).unwrap();
             Fault::of(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
         };
+
         assert_eq!(fault(502), Fault::Lost("a proxy responded with HTTP 502 Bad Gateway".into()));
         assert!(matches!(fault(413), Fault::Answered(Error::Refused { code: Code::ResourceExhausted, .. })));
     }
 
     #[test]
-    fn an_answer_is_an_answer() {
+    fn not_found_status_is_final() {
         let text = "etcdserver: requested lease not found";
-        let Fault::Answered(error) = fault(Code::NotFound, text) else { panic!("not taken as an answer") };
+        let Fault::Answered(error) = fault(Code::NotFound, text) else { panic!("expected a final error") };
         assert!(error.is_not_found());
         assert_eq!(Failure::from(error), Failure::LeaseUnknown);
     }
@@ -268,6 +271,7 @@ mod tests {
         let detail = Detail { type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(), value: info };
         let details = Details { details: vec![detail] }.encode_to_vec();
         let status = Status::with_details(Code::FailedPrecondition, "not the holder", details.into());
+
         assert_eq!(Fault::of(&status), Fault::Answered(Error::Stale("not the holder".into())));
         assert_eq!(reason(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())), "");
     }

@@ -34,10 +34,10 @@ pub(crate) struct Feed<M, T> {
 }
 
 impl<M: Clone, T> Feed<M, T> {
-    pub fn new(client: Client, question: M, open: fn(Channel, M) -> Opened<T>) -> Feed<M, T> {
+    pub fn new(client: Client, request: M, open: fn(Channel, M) -> Opened<T>) -> Feed<M, T> {
         Feed {
             client,
-            question,
+            question: request,
             open,
             stream: None,
             openings: 0,
@@ -84,15 +84,16 @@ impl<M: Clone, T> Feed<M, T> {
         }
 
         let open = self.open;
-        let question = &self.question;
+        let request = &self.question;
         self.stream = loop {
-            match self.client.open(|channel| open(channel, question.clone())).await {
+            match self.client.open(|channel| open(channel, request.clone())).await {
                 Ok(stream) => break Some(stream),
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(self.backoff.pause()).await;
         };
+
         self.openings += 1;
         self.last_heard = Moment::now();
         Ok(None)

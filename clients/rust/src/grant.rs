@@ -75,7 +75,7 @@ impl Grant {
             return;
         }
 
-        let is_ours = |listed: i64| listed == token || upgrade_sent && listed > token;
+        let is_ours = |reported: i64| reported == token || upgrade_sent && reported > token;
         match entry {
             Some(entry) if entry.state() == State::Granted && is_ours(entry.token) => self.update(|status| {
                 status.release_requested.clone_from(&entry.release_requested);

@@ -118,9 +118,11 @@ impl Held {
 
         let mut work = pin!(nesting::scope(self.identity.clone(), async { work().await }));
         // After a pause of the process, the work may wake before any timer.
-        let guarded = poll_fn(|context| match self.time_to_stop().is_zero() {
-            true => Poll::Ready(None),
-            false => work.as_mut().poll(context).map(Some),
+        let guarded = poll_fn(|context| {
+            if self.time_to_stop().is_zero() {
+                return Poll::Ready(None);
+            }
+            work.as_mut().poll(context).map(Some)
         });
         let output = tokio::select! {
             biased;

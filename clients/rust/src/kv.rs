@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::request_op::Request as Op;
-use tenure_proto::etcdserverpb::response_op::Response as Done;
+use tenure_proto::etcdserverpb::response_op::Response as OpResponse;
 use tenure_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp,
     TxnRequest, TxnResponse,
@@ -79,8 +79,8 @@ impl Kv {
     /// revisions fail.
     pub async fn compact(&self, revision: i64) -> Result<(), Error> {
         let compact = CompactionRequest { revision, physical: false };
-        let ask = |channel, request| async move { client(channel).compact(request).await };
-        match self.client.call(Repeat::Harmless, compact, ask).await {
+        let send = |channel, request| async move { client(channel).compact(request).await };
+        match self.client.call(Repeat::Harmless, compact, send).await {
             // A repeated request gets this error if an earlier attempt succeeded.
             Ok(_) | Err(Error::Compacted { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -89,27 +89,30 @@ impl Kv {
 
     pub(crate) async fn send_txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         if self.guards.is_empty() {
-            let ask = |channel, request| async move { client(channel).txn(request).await };
-            return self.client.call(Repeat::IfNotDone, txn, ask).await;
+            let send = |channel, request| async move { client(channel).txn(request).await };
+            return self.client.call(Repeat::IfNotDone, txn, send).await;
         }
+
         // The transaction is nested in the one that compares the guards. Otherwise a failed guard
         // would look like a failed compare, and the `otherwise` branch, which may write, would run.
         let inner = RequestOp { request: Some(Op::RequestTxn(txn)) };
-        let done = self.guarded(inner).await?;
-        match done.response {
-            Some(Done::ResponseTxn(response)) => Ok(response),
-            _ => Err(Error::Unknown("the server answered a transaction with something else".into())),
+        let result = self.guarded(inner).await?;
+        match result.response {
+            Some(OpResponse::ResponseTxn(response)) => Ok(response),
+            _ => Err(Error::Unknown("unexpected response type for a transaction".into())),
         }
     }
 
     async fn guarded(&self, op: RequestOp) -> Result<ResponseOp, Error> {
         let txn = TxnRequest { compare: self.guards.clone(), success: vec![op], failure: Vec::new() };
-        let ask = |channel, request| async move { client(channel).txn(request).await };
-        let mut response = self.client.call(Repeat::IfNotDone, txn, ask).await?;
+        let send = |channel, request| async move { client(channel).txn(request).await };
+        let mut response = self.client.call(Repeat::IfNotDone, txn, send).await?;
+
         match (response.succeeded, response.responses.pop()) {
-            (true, Some(done)) => Ok(done),
+            (true, Some(result)) => Ok(result),
             _ => Err(Error::Stale(
-                "the guard does not hold: the grant it speaks of has ended; stop, and acquire again before writing".into(),
+                "the guard does not hold because its grant has ended; stop and acquire again before writing"
+                    .into(),
             )),
         }
     }
@@ -141,7 +144,7 @@ impl Found {
 
 /// A read of one key or a range of keys. It is linearizable unless [`Get::serializable`] is set.
 #[derive(Clone)]
-#[must_use = "nothing is sent before it is awaited"]
+#[must_use = "requests are not sent unless awaited"]
 pub struct Get {
     client: Client,
     range: RangeRequest,
@@ -208,8 +211,9 @@ impl IntoFuture for Get {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let ask = |channel, request| async move { client(channel).range(request).await };
-            let response = self.client.call(Repeat::Harmless, self.range, ask).await?;
+            let send = |channel, request| async move { client(channel).range(request).await };
+            let response = self.client.call(Repeat::Harmless, self.range, send).await?;
+
             let revision = response.header.map_or(0, |header| header.revision);
             Ok(Found { pairs: response.kvs, count: response.count, more: response.more, revision })
         })
@@ -218,7 +222,7 @@ impl IntoFuture for Get {
 
 /// A write of one key. Returns the revision of the write.
 #[derive(Clone)]
-#[must_use = "nothing is sent before it is awaited"]
+#[must_use = "requests are not sent unless awaited"]
 pub struct Put {
     kv: Kv,
     put: PutRequest,
@@ -249,15 +253,16 @@ impl IntoFuture for Put {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let header = if self.kv.guards.is_empty() {
-                let ask = |channel, request| async move { client(channel).put(request).await };
-                self.kv.client.call(Repeat::IfNotDone, self.put, ask).await?.header
+                let send = |channel, request| async move { client(channel).put(request).await };
+                self.kv.client.call(Repeat::IfNotDone, self.put, send).await?.header
             } else {
                 let kv = self.kv.clone();
                 match kv.guarded(self.into_op()).await?.response {
-                    Some(Done::ResponsePut(put)) => put.header,
+                    Some(OpResponse::ResponsePut(put)) => put.header,
                     _ => None,
                 }
             };
+
             Ok(header.map_or(0, |header| header.revision))
         })
     }
@@ -265,7 +270,7 @@ impl IntoFuture for Put {
 
 /// A deletion of one key or a range of keys. Returns the number of deleted keys.
 #[derive(Clone)]
-#[must_use = "nothing is sent before it is awaited"]
+#[must_use = "requests are not sent unless awaited"]
 pub struct Delete {
     kv: Kv,
     delete: DeleteRangeRequest,
@@ -299,13 +304,14 @@ impl IntoFuture for Delete {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             if self.kv.guards.is_empty() {
-                let ask = |channel, request| async move { client(channel).delete_range(request).await };
-                return Ok(self.kv.client.call(Repeat::IfNotDone, self.delete, ask).await?.deleted);
+                let send = |channel, request| async move { client(channel).delete_range(request).await };
+                return Ok(self.kv.client.call(Repeat::IfNotDone, self.delete, send).await?.deleted);
             }
+
             let kv = self.kv.clone();
             match kv.guarded(self.into_op()).await?.response {
-                Some(Done::ResponseDeleteRange(done)) => Ok(done.deleted),
-                _ => Err(Error::Unknown("the server answered a removal with something else".into())),
+                Some(OpResponse::ResponseDeleteRange(result)) => Ok(result.deleted),
+                _ => Err(Error::Unknown("unexpected response type for a delete".into())),
             }
         })
     }

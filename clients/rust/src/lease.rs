@@ -40,7 +40,9 @@ impl Leases {
             // The id is random, so the lease was created by an earlier attempt of this call.
             Err(Error::Refused { text, .. }) if text.contains("lease already exists") => {
                 let ttl_s = self.keep_alive(id).await?;
-                ttl_s.map(|ttl_s| (id, ttl_s)).ok_or_else(|| Error::Lost("it ran out at once".into()))
+                ttl_s
+                    .map(|ttl_s| (id, ttl_s))
+                    .ok_or_else(|| Error::Lost("the lease expired immediately after it was granted".into()))
             }
             Err(error) => Err(error),
         }
@@ -57,17 +59,17 @@ impl Leases {
         }
     }
 
-    pub(crate) async fn grant_once(&self, repeat: Repeat, id: i64, ttl_s: i64) -> Result<i64, Error> {
+    pub(crate) async fn grant_once(&self, retry: Repeat, id: i64, ttl_s: i64) -> Result<i64, Error> {
         let grant = LeaseGrantRequest { id, ttl: ttl_s };
-        let ask = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
-        Ok(self.client.call(repeat, grant, ask).await?.ttl)
+        let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
+        Ok(self.client.call(retry, grant, send).await?.ttl)
     }
 
     /// Renews a lease for its full TTL, and returns that TTL. Returns `None` if the lease does not
     /// exist.
     pub async fn keep_alive(&self, id: i64) -> Result<Option<i64>, Error> {
-        let ask = |channel, request| keep_alive(channel, request);
-        self.client.call(Repeat::Harmless, id, ask).await
+        let send = |channel, request| keep_alive(channel, request);
+        self.client.call(Repeat::Harmless, id, send).await
     }
 
     /// Revokes a lease and deletes all its keys. Succeeds if the lease no longer exists.
@@ -75,10 +77,10 @@ impl Leases {
         self.revoke_as(Repeat::Harmless, id).await.map(|_| ())
     }
 
-    pub(crate) async fn revoke_as(&self, repeat: Repeat, id: i64) -> Result<bool, Error> {
+    pub(crate) async fn revoke_as(&self, retry: Repeat, id: i64) -> Result<bool, Error> {
         let revoke = LeaseRevokeRequest { id };
-        let ask = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
-        match self.client.call(repeat, revoke, ask).await {
+        let send = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
+        match self.client.call(retry, revoke, send).await {
             Ok(_) => Ok(true),
             Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error),
@@ -87,18 +89,23 @@ impl Leases {
 
     /// Returns the time left of a lease, and its keys. Returns `None` if the lease does not exist.
     pub async fn time_to_live(&self, id: i64) -> Result<Option<LeaseLeft>, Error> {
-        let question = LeaseTimeToLiveRequest { id, keys: true };
-        let ask =
+        let request = LeaseTimeToLiveRequest { id, keys: true };
+        let send =
             |channel, request| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
-        let left = self.client.call(Repeat::Harmless, question, ask).await?;
-        let there = left.ttl >= 0;
-        Ok(there.then_some(LeaseLeft { remaining_s: left.ttl, granted_s: left.granted_ttl, keys: left.keys }))
+        let response = self.client.call(Repeat::Harmless, request, send).await?;
+
+        let exists = response.ttl >= 0;
+        Ok(exists.then_some(LeaseLeft {
+            remaining_s: response.ttl,
+            granted_s: response.granted_ttl,
+            keys: response.keys,
+        }))
     }
 
     /// Returns the ids of all leases.
     pub async fn list(&self) -> Result<Vec<i64>, Error> {
-        let ask = |channel, request| async move { LeaseClient::new(channel).lease_leases(request).await };
-        let list = self.client.call(Repeat::Harmless, LeaseLeasesRequest {}, ask).await?;
+        let send = |channel, request| async move { LeaseClient::new(channel).lease_leases(request).await };
+        let list = self.client.call(Repeat::Harmless, LeaseLeasesRequest {}, send).await?;
         Ok(list.leases.into_iter().map(|lease| lease.id).collect())
     }
 }
@@ -115,12 +122,13 @@ pub(crate) async fn keep_alive(
 ) -> Result<Response<Option<i64>>, Status> {
     let (mut metadata, extensions, id) = request.into_parts();
     metadata.insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
-    let question = stream::iter([LeaseKeepAliveRequest { id }]);
-    let request = Request::from_parts(metadata, extensions, question);
-    let mut answers = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
-    match answers.message().await? {
+    let requests = stream::iter([LeaseKeepAliveRequest { id }]);
+    let request = Request::from_parts(metadata, extensions, requests);
+
+    let mut responses = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
+    match responses.message().await? {
         // etcd reports a missing lease with a TTL of 0.
-        Some(answer) => Ok(Response::new((answer.ttl > 0).then_some(answer.ttl))),
-        None => Err(Status::unavailable("the member ended the stream without an answer")),
+        Some(response) => Ok(Response::new((response.ttl > 0).then_some(response.ttl))),
+        None => Err(Status::unavailable("the member closed the stream without a response")),
     }
 }

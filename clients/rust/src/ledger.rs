@@ -176,7 +176,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-    use tenure_proto::tenure::v1::acquisition::State::{self as Listed, Granted, Revoked, Waiting};
+    use tenure_proto::tenure::v1::acquisition::State::{self as ReportedState, Granted, Revoked, Waiting};
 
     use super::*;
 
@@ -195,7 +195,7 @@ mod tests {
         (ledger, grant)
     }
 
-    fn report(revision: i64, entry: Option<(Listed, i64)>) -> SessionReport {
+    fn report(revision: i64, entry: Option<(ReportedState, i64)>) -> SessionReport {
         let entry = entry.map(|(state, token)| Acquisition {
             id: 1,
             state: state.into(),

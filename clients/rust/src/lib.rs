@@ -22,7 +22,7 @@
 //! client.lock("jobs/nightly").run(|held| async move {
 //!     tokio::select! {
 //!         () = work() => println!("done"),
-//!         why = held.lost() => println!("stopped: {why}"),
+//!         error = held.lost() => println!("stopped: {error}"),
 //!     }
 //! }).await
 //! # }
@@ -30,7 +30,7 @@
 //!
 //! The whole crate guarantees:
 //!
-//! - A call is sent to one member after another until one answers or the timeout passes. A write
+//! - A call is sent to one member after another until one responds or the timeout passes. A write
 //!   with an unknown outcome is sent again only if it is idempotent.
 //! - A session's locks, terms and keys may be relied on until [`Session::remaining`] is zero. That
 //!   deadline uses this machine's own clock, which also runs during suspend, and counts from the
@@ -46,7 +46,7 @@
 //!
 //! ```text
 //! client  pool  options  backoff      calls: choice of the member, timeouts, retries
-//! address  availability               members' addresses; how many members answer
+//! address  availability               members' addresses; how many members respond
 //! login                               the user's token for each call
 //! kv  txn  watch  lease  members      features of every etcd server
 //! users                               users, roles and permissions
@@ -57,7 +57,7 @@
 //! lifecycle  tls                      connection states and closing; certificate files
 //! lock  election  held  observer      code that runs while a lock or a term is held
 //! registry  check  resolver  balance  service registration, health checks and discovery
-//! feed  operate                       streams that reconnect; calls for operators
+//! feed  admin                         streams that reconnect; calls for operators
 //! error                               errors, and which calls may be repeated
 //! ```
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_proto::tenure::v1::acquire_lock_response::Outcome;
-use tenure_proto::tenure::v1::acquisition::State as Listed;
-use tenure_proto::tenure::v1::convert_lock_response::Outcome as Converted;
+use tenure_proto::tenure::v1::acquisition::State as ReportedState;
+use tenure_proto::tenure::v1::convert_lock_response::Outcome as ConvertOutcome;
 use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 use tenure_proto::tenure::v1::{
     AcquireLockRequest, CheckLockTokenRequest, ConvertLockRequest, InspectLockRequest, InspectLockResponse,
@@ -55,7 +55,7 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is acquired before it is asked for"]
+#[must_use = "the lock is not acquired until `acquire` or `run` is called"]
 pub struct Lock {
     client: Client,
     spec: LockSpec,
@@ -146,7 +146,7 @@ impl Lock {
     pub async fn acquire(&self) -> Result<Locked, Error> {
         match self.acquire_by(None).await? {
             Some(locked) => Ok(locked),
-            None => Err(Error::refused("the server gave up waiting though it was not asked to")),
+            None => Err(Error::refused("an unlimited wait timed out")),
         }
     }
 
@@ -162,9 +162,9 @@ impl Lock {
 
     /// Returns the lock's holders, its queue, and what the waiters wait for.
     pub async fn inspect(&self) -> Result<InspectLockResponse, Error> {
-        let question = InspectLockRequest { name: self.spec.name.clone(), limit: 0 };
-        let ask = |channel, request| async move { locks(channel).inspect(request).await };
-        self.client.call(Repeat::Harmless, question, ask).await
+        let request = InspectLockRequest { name: self.spec.name.clone(), limit: 0 };
+        let send = |channel, request| async move { locks(channel).inspect(request).await };
+        self.client.call(Repeat::Harmless, request, send).await
     }
 
     /// Returns whether `token` belongs to a current holder. The read is linearizable.
@@ -174,7 +174,7 @@ impl Lock {
     }
 
     async fn acquire_by(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
-        let give_up = Moment::now().after(wait.unwrap_or(Duration::MAX));
+        let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),
             None => self.client.session(self.ttl).await?,
@@ -191,7 +191,7 @@ impl Lock {
             let granted = tokio::select! {
                 biased;
                 loss = session.lost() => Err(session.life().error(loss)),
-                granted = self.granted(&mut acquisition, give_up) => granted,
+                granted = self.granted(&mut acquisition, deadline) => granted,
                 error = callers.deadlock(&identity) => Err(error),
             };
             match granted {
@@ -220,7 +220,7 @@ impl Lock {
     async fn granted(
         &self,
         acquisition: &mut Acquisition,
-        give_up: Moment,
+        deadline: Moment,
     ) -> Result<Option<LockGrant>, Error> {
         let request = AcquireLockRequest {
             locks: vec![self.spec.clone()],
@@ -228,7 +228,7 @@ impl Lock {
             owner_id: acquisition.identity.owner.clone(),
             wait_ms: Some(0),
             delay_s: self.delay_s,
-            keep_place: Moment::now() < give_up,
+            keep_place: Moment::now() < deadline,
             labels: with_process_labels(self.labels.clone()),
             acquisition_id: acquisition.wire_id(),
             notify: false,
@@ -237,26 +237,27 @@ impl Lock {
 
         loop {
             let life = acquisition.session().life();
-            let listed = acquisition.listed(&life.ledger.lock());
-            let span = give_up.since(Moment::now()).min(WAIT_AT_ONCE);
-            let span = if listed == Some(Listed::Granted) { span.min(WAIT_MIN) } else { span };
-            let until = Moment::now().after(span);
+            let reported = acquisition.listed(&life.ledger.lock());
+            let max_wait = deadline.since(Moment::now()).min(WAIT_AT_ONCE);
+            let max_wait =
+                if reported == Some(ReportedState::Granted) { max_wait.min(WAIT_MIN) } else { max_wait };
+            let wait_until = Moment::now().after(max_wait);
 
-            let ask = |channel, mut request: Request<AcquireLockRequest>| {
+            let send = |channel, mut request: Request<AcquireLockRequest>| {
                 attempts.fetch_add(1, Ordering::Relaxed);
                 if request.get_ref().keep_place {
-                    let wait = until.since(Moment::now()) + WAIT_MIN;
+                    let wait = wait_until.since(Moment::now()) + WAIT_MIN;
                     request.get_mut().wait_ms = i64::try_from(wait.as_millis()).ok();
                 }
                 async move { locks(channel).acquire(request).await }
             };
             let response = tokio::select! {
                 biased;
-                response = self.client.wait(span, Repeat::Harmless, request.clone(), ask) => response,
-                () = left_queue(acquisition, listed), if request.keep_place => continue,
+                response = self.client.wait(max_wait, Repeat::Harmless, request.clone(), send) => response,
+                () = left_queue(acquisition, reported), if request.keep_place => continue,
             };
 
-            let has_time = Moment::now() < give_up;
+            let has_time = Moment::now() < deadline;
             match response {
                 Ok(mut response) => match response.outcome() {
                     Outcome::Granted => return Ok(response.grants.pop()),
@@ -273,14 +274,14 @@ impl Lock {
     }
 }
 
-/// Waits until a report changes the acquisition's state from `listed` to any but waiting. A call
+/// Waits until a report changes the acquisition's state from `reported` to any but waiting. A call
 /// that has not returned by then may hang.
-async fn left_queue(acquisition: &Acquisition, mut listed: Option<Listed>) {
-    let left = acquisition.session().life().wait_for(|ledger| {
-        let previous = std::mem::replace(&mut listed, acquisition.listed(ledger));
-        (listed != previous && listed != Some(Listed::Waiting)).then_some(())
+async fn left_queue(acquisition: &Acquisition, mut reported: Option<ReportedState>) {
+    let dequeued = acquisition.session().life().wait_for(|ledger| {
+        let previous = std::mem::replace(&mut reported, acquisition.listed(ledger));
+        (reported != previous && reported != Some(ReportedState::Waiting)).then_some(())
     });
-    left.await;
+    dequeued.await;
 }
 
 /// A lock that is held. It dereferences to [`Held`]. [`Locked::release`] releases it at once; if it
@@ -355,20 +356,20 @@ impl Locked {
             session_id: self.session().id(),
             owner_id: self.identity().owner.clone(),
         };
-        let ask = |channel, request| async move { locks(channel).convert(request).await };
+        let send = |channel, request| async move { locks(channel).convert(request).await };
         let response = tokio::select! {
-            response = self.session().client().call(Repeat::Harmless, request, ask) => response?,
+            response = self.session().client().call(Repeat::Harmless, request, send) => response?,
             error = self.lost() => return Err(error),
         };
         self.unconfirmed = None;
 
         let outcome = response.outcome();
-        if outcome == Converted::NotCurrent {
+        if outcome == ConvertOutcome::NotCurrent {
             self.held.end("the grant has ended");
         } else if let Some(grant) = response.grant {
             self.held = self.acquisition.accept(grant.token, grant.guard)?;
         }
-        self.check().map(|()| outcome != Converted::Busy)
+        self.check().map(|()| outcome != ConvertOutcome::Busy)
     }
 
     /// Runs `work` and then releases the lock, like [`Lock::run`] after the lock was acquired.
@@ -377,10 +378,10 @@ impl Locked {
         F: FnOnce(Held) -> A,
         A: Future<Output = T>,
     {
-        let done = self.held.through(|| work(self.held.clone())).await;
+        let result = self.held.through(|| work(self.held.clone())).await;
         // The work is done even if no member answers. The lock is then released in the background.
         let _ = self.release().await;
-        done
+        result
     }
 
     /// Releases this grant, and never a later one. The next waiter is granted the lock in the same

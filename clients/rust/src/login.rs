@@ -48,15 +48,15 @@ impl Login {
 
     /// Returns whether a login may help after this status.
     pub fn is_needed_after(&self, status: &Status) -> bool {
-        let asks = status.code() == Code::Unauthenticated
+        let needs_login = status.code() == Code::Unauthenticated
             || status.code() == Code::InvalidArgument && LOGIN_NEEDED.contains(&status.message());
-        asks && self.user.read().is_some()
+        needs_login && self.user.read().is_some()
     }
 
     /// Like [`Login::is_needed_after`], for the reason that a stream's message contains.
     pub fn is_needed_after_reason(&self, reason: &str) -> bool {
-        let asks = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
-        asks && self.user.read().is_some()
+        let needs_login = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
+        needs_login && self.user.read().is_some()
     }
 }
 
@@ -78,25 +78,27 @@ impl Channel {
     /// Logs in before a user's first call. Otherwise a client certificate could decide as whom the
     /// call is made.
     pub(crate) async fn prepare(&self) -> Result<(), Status> {
-        match self.login.was_settled.load(Ordering::Relaxed) || !self.login.has_user() {
-            true => Ok(()),
-            false => self.log_in(None).await,
-        }
-    }
-
-    /// Logs in at this member. `before` is the token that was refused. If another call has replaced
-    /// it meanwhile, nothing is left to do.
-    pub(crate) async fn log_in(&self, before: Option<HeaderValue>) -> Result<(), Status> {
-        let _turn = self.logging_in.lock().await;
-        if self.login.token() != before {
+        if self.login.was_settled.load(Ordering::Relaxed) || !self.login.has_user() {
             return Ok(());
         }
+        self.log_in(None).await
+    }
+
+    /// Logs in at this member. `rejected` is the token that was refused. If another call has replaced
+    /// it meanwhile, nothing is left to do.
+    pub(crate) async fn log_in(&self, rejected: Option<HeaderValue>) -> Result<(), Status> {
+        let _guard = self.logging_in.lock().await;
+        if self.login.token() != rejected {
+            return Ok(());
+        }
+
         let Some((name, password)) = self.login.user.read().clone() else { return Ok(()) };
-        let login = AuthenticateRequest { name, password };
+        let request = AuthenticateRequest { name, password };
         let anonymous = Channel::new(self.inner.clone(), Arc::default());
-        let token = match AuthClient::new(anonymous).authenticate(login).await {
-            Ok(answer) => HeaderValue::try_from(answer.into_inner().token)
-                .map_err(|_| Status::internal("the member's token is no text"))?,
+        let token = match AuthClient::new(anonymous).authenticate(request).await {
+            Ok(response) => HeaderValue::try_from(response.into_inner().token).map_err(|_| {
+                Status::internal("the auth token from the member is not a valid header value")
+            })?,
             // Authentication was disabled, so calls need no token.
             Err(status) if status.code() == Code::FailedPrecondition => {
                 *self.login.token.write() = None;
@@ -105,6 +107,7 @@ impl Channel {
             }
             Err(status) => return Err(status),
         };
+
         *self.login.token.write() = Some(token);
         self.login.was_settled.store(true, Ordering::Relaxed);
         Ok(())
@@ -120,8 +123,8 @@ impl Service<Request<Body>> for Channel {
     type Error = <tonic::transport::Channel as Service<Request<Body>>>::Error;
     type Future = MapOk<tonic::transport::channel::ResponseFuture, fn(Self::Response) -> Self::Response>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Service::poll_ready(&mut self.inner, task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Service::poll_ready(&mut self.inner, context)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {

@@ -22,34 +22,35 @@ impl Members {
     }
 
     pub async fn list(&self) -> Result<Vec<Member>, Error> {
-        let ask = |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
+        let send = |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
         let list = MemberListRequest { linearizable: true };
-        Ok(self.client.call(Repeat::Harmless, list, ask).await?.members)
+        Ok(self.client.call(Repeat::Harmless, list, send).await?.members)
     }
 
     /// Adds a member. Returns its id and the new list of members.
     pub async fn add(&self, peer_urls: Vec<String>, is_learner: bool) -> Result<(u64, Vec<Member>), Error> {
-        let ask = |channel, request| async move { ClusterClient::new(channel).member_add(request).await };
+        let send = |channel, request| async move { ClusterClient::new(channel).member_add(request).await };
         let add = MemberAddRequest { peer_urls, is_learner };
-        let added = self.client.call(Repeat::IfNotDone, add, ask).await?;
-        Ok((added.member.map_or(0, |member| member.id), added.members))
+        let response = self.client.call(Repeat::IfNotDone, add, send).await?;
+        Ok((response.member.map_or(0, |member| member.id), response.members))
     }
 
     pub async fn remove(&self, id: u64) -> Result<(), Error> {
-        let ask = |channel, request| async move { ClusterClient::new(channel).member_remove(request).await };
-        self.client.call(Repeat::IfNotDone, MemberRemoveRequest { id }, ask).await.map(|_| ())
+        let send = |channel, request| async move { ClusterClient::new(channel).member_remove(request).await };
+        self.client.call(Repeat::IfNotDone, MemberRemoveRequest { id }, send).await.map(|_| ())
     }
 
     /// Replaces the URLs at which the other members call this one.
     pub async fn update(&self, id: u64, peer_urls: Vec<String>) -> Result<(), Error> {
-        let ask = |channel, request| async move { ClusterClient::new(channel).member_update(request).await };
+        let send = |channel, request| async move { ClusterClient::new(channel).member_update(request).await };
         let update = MemberUpdateRequest { id, peer_urls };
-        self.client.call(Repeat::IfNotDone, update, ask).await.map(|_| ())
+        self.client.call(Repeat::IfNotDone, update, send).await.map(|_| ())
     }
 
     /// Promotes a learner to a voting member.
     pub async fn promote(&self, id: u64) -> Result<(), Error> {
-        let ask = |channel, request| async move { ClusterClient::new(channel).member_promote(request).await };
-        self.client.call(Repeat::IfNotDone, MemberPromoteRequest { id }, ask).await.map(|_| ())
+        let send =
+            |channel, request| async move { ClusterClient::new(channel).member_promote(request).await };
+        self.client.call(Repeat::IfNotDone, MemberPromoteRequest { id }, send).await.map(|_| ())
     }
 }

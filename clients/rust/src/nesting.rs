@@ -93,16 +93,16 @@ impl Callers {
 
         // The queue is served in order, so a blocked waiter ahead blocks this one too.
         let capacity = state.lock.map_or(0, |lock| lock.capacity);
-        let place = state.waiters.iter().position(|queued| queued.owner_id == waiter.owner);
-        Ok(place.map(|place| {
-            let mut wanted = state.waiters[..=place].iter().flat_map(|queued| &queued.locks);
-            wanted.any(|spec| spec.name == waiter.name && conflicts(spec, &state.holders, capacity))
+        let position = state.waiters.iter().position(|queued| queued.owner_id == waiter.owner);
+        Ok(position.map(|position| {
+            let mut requested = state.waiters[..=position].iter().flat_map(|queued| &queued.locks);
+            requested.any(|spec| spec.name == waiter.name && conflicts(spec, &state.holders, capacity))
         }))
     }
 }
 
-fn conflicts(wanted: &LockSpec, holders: &[LockHolder], capacity: u32) -> bool {
+fn conflicts(requested: &LockSpec, holders: &[LockHolder], capacity: u32) -> bool {
     let used: u32 = holders.iter().map(|holder| holder.permits).sum();
-    holders.iter().any(|holder| holder.mode() != wanted.mode())
-        || wanted.mode() == LockMode::Permits && used + wanted.permits.max(1) > capacity
+    holders.iter().any(|holder| holder.mode() != requested.mode())
+        || requested.mode() == LockMode::Permits && used + requested.permits.max(1) > capacity
 }

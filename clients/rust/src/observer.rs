@@ -20,7 +20,7 @@ use crate::feed::{Feed, HEARTBEAT};
 /// loop {
 ///     match observer.next().await? {
 ///         ElectionNews::Started(term) => println!("epoch {}: {}", term.epoch, term.value),
-///         ElectionNews::Vacant(_) => println!("nobody leads"),
+///         ElectionNews::Vacant(_) => println!("no leader"),
 ///         other => println!("{other:?}"),
 ///     }
 /// }
@@ -42,8 +42,18 @@ pub struct Observer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Told {
     epoch: i64,
-    /// 1: the term started, 2: it ended, 3: there was no successor.
-    step: u8,
+    phase: Phase,
+}
+
+/// The phases of an epoch, in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    #[default]
+    Initial,
+    Started,
+    Ended,
+    /// The term had no successor.
+    Vacant,
 }
 
 impl Observer {
@@ -52,6 +62,7 @@ impl Observer {
         let feed = Feed::new(client.clone(), request, |channel, request| {
             Box::pin(async move { elections(channel).observe(request).await })
         });
+
         Observer {
             feed: feed.with_heartbeat(HEARTBEAT),
             told: Told::default(),
@@ -80,14 +91,14 @@ impl Observer {
         }
     }
 
-    /// Starts again from the current state if the election's history has been taken back.
+    /// Starts again from the current state if the election's history has been rolled back.
     async fn verify(&mut self) -> Result<(), Error> {
         match self.history_continues().await {
             Ok(true) => {}
             Ok(false) => {
                 tracing::warn!(
                     election = self.feed.question.name,
-                    "the election was restored; observing it anew"
+                    "election history was rolled back; observing from the current state"
                 );
                 self.told = Told::default();
                 self.feed.question.from_epoch = 0;
@@ -96,6 +107,7 @@ impl Observer {
             Err(error) if error.is_transient() => self.feed.restart(),
             Err(error) => return Err(error),
         }
+
         self.unverified = false;
         Ok(())
     }
@@ -109,32 +121,33 @@ impl Observer {
             return Ok(!self.client.election(name).history(1).await?.is_empty());
         };
 
-        let is_revived = self.told.step > 1 && term.end() == End::Running;
+        let is_revived = self.told.phase >= Phase::Ended && term.end() == End::Running;
         Ok(term.epoch == self.told.epoch && term.token <= self.token_max && !is_revived)
     }
 
     /// Returns whether the event is new, and records it. After a reconnect the server starts with
     /// the epoch that was reported last.
     fn is_news(&mut self, event: &Event, revision: i64) -> bool {
-        let told = match event {
-            Event::Started(term) => Told { epoch: term.epoch, step: 1 },
-            Event::Ended(term) => Told { epoch: term.epoch, step: 2 },
-            Event::Vacant(vacant) => Told { epoch: vacant.epoch, step: 3 },
-            Event::Gap(gap) => Told { epoch: gap.to, step: 3 },
+        let position = match event {
+            Event::Started(term) => Told { epoch: term.epoch, phase: Phase::Started },
+            Event::Ended(term) => Told { epoch: term.epoch, phase: Phase::Ended },
+            Event::Vacant(vacant) => Told { epoch: vacant.epoch, phase: Phase::Vacant },
+            Event::Gap(gap) => Told { epoch: gap.to, phase: Phase::Vacant },
             // A value may be reported twice. The later one counts.
             Event::Proclaimed(_) => return true,
             Event::Progress(_) => return false,
         };
+
         // An election that never had a leader is vacant at epoch 0.
-        let news = told > self.told;
-        if news {
-            self.told = told;
-            self.feed.question.from_epoch = told.epoch.max(1);
+        let is_new = position > self.told;
+        if is_new {
+            self.told = position;
+            self.feed.question.from_epoch = position.epoch.max(1);
             self.token_max = match event {
                 Event::Started(term) | Event::Ended(term) => term.token,
                 _ => revision,
             };
         }
-        news
+        is_new
     }
 }

@@ -23,15 +23,15 @@ pub struct Operate {
 }
 
 macro_rules! calls {
-    ($($(#[$about:meta])* $name:ident($service:ident . $method:ident: $request:ty) -> $response:ty;)*) => {
+    ($($(#[$doc:meta])* $name:ident($service:ident . $method:ident: $request:ty) -> $response:ty;)*) => {
         impl Operate {
             $(
-                $(#[$about])*
+                $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, Error> {
-                    let ask = |channel, request| async move {
+                    let send = |channel, request| async move {
                         $service::new(channel).max_decoding_message_size(usize::MAX).$method(request).await
                     };
-                    self.client.call(Repeat::Harmless, request, ask).await
+                    self.client.call(Repeat::Harmless, request, send).await
                 }
             )*
         }

@@ -52,7 +52,7 @@ impl Options {
     pub(crate) fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
         let Some(tls) = &self.tls else { return Ok(endpoint) };
         let secured = endpoint.tls_config(tls.clone().assume_http2(true));
-        secured.map_err(|error| Error::Setup(format!("the TLS options are of no use: {error}")))
+        secured.map_err(|error| Error::Setup(format!("invalid TLS options: {error}")))
     }
 }
 

@@ -59,9 +59,9 @@ impl Pool {
         // A list that spells out both schemes mixes them on purpose.
         let has = |scheme| addresses.to_ascii_lowercase().contains(scheme);
         if options.is_tls() && has("http://") && !has("https://") {
-            let advice = "use https://, or remove the TLS settings";
+            let hint = "use https://, or remove the TLS settings";
             return Err(Error::Setup(format!(
-                "{addresses}: http:// is clear text, but TLS is configured; {advice}"
+                "{addresses}: http:// is clear text, but TLS is configured; {hint}"
             )));
         }
 
@@ -72,9 +72,10 @@ impl Pool {
         }
         if members.is_empty() {
             return Err(Error::Setup(
-                "no member is named; give host:port, several separated by commas".into(),
+                "no endpoints given; specify a comma-separated list of host:port".into(),
             ));
         }
+
         let current = AtomicUsize::new(rand::random_range(0..members.len()));
         Ok(Pool {
             members,
@@ -110,8 +111,8 @@ impl Pool {
         Turn { number, evictions: *self.members[number % self.len()].evictions.borrow() }
     }
 
-    pub fn member(&self, turn: Turn) -> &Member {
-        &self.members[turn.number % self.len()]
+    pub fn member(&self, route: Turn) -> &Member {
+        &self.members[route.number % self.len()]
     }
 
     /// Returns the connection for a new call to a member.
@@ -139,34 +140,34 @@ impl Pool {
         Ok(())
     }
 
-    /// Makes later calls go to the next member, because this one failed. Several failures in the
-    /// same turn count as one.
-    pub fn leave(&self, turn: Turn) {
-        let next = turn.number.wrapping_add(1);
-        let _ = self.current.compare_exchange(turn.number, next, Ordering::Relaxed, Ordering::Relaxed);
+    /// Makes later calls go to the next member, because this one failed. Several failures on the
+    /// same route count as one.
+    pub fn leave(&self, route: Turn) {
+        let next = route.number.wrapping_add(1);
+        let _ = self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Like [`Pool::leave`], and also moves the member's streams and waiting calls.
-    pub fn abandon(&self, turn: Turn) {
-        self.leave(turn);
-        self.member(turn).evictions.send_if_modified(|evictions| {
-            let is_first = *evictions == turn.evictions;
+    pub fn abandon(&self, route: Turn) {
+        self.leave(route);
+        self.member(route).evictions.send_if_modified(|evictions| {
+            let is_first = *evictions == route.evictions;
             *evictions += u64::from(is_first);
             is_first
         });
     }
 
     /// Waits until the member is abandoned.
-    pub async fn abandoned(&self, turn: Turn) {
-        let mut evictions = self.member(turn).evictions.subscribe();
+    pub async fn abandoned(&self, route: Turn) {
+        let mut evictions = self.member(route).evictions.subscribe();
         // Cannot fail: the member owns the sender.
-        let _ = evictions.wait_for(|evictions| *evictions != turn.evictions).await;
+        let _ = evictions.wait_for(|evictions| *evictions != route.evictions).await;
     }
 
     /// Replaces a silent connection for later calls, unless it may still be connecting. Behind a
     /// load balancer, only a new connection reaches another member.
-    pub fn reconnect(&self, turn: Turn) {
-        let connection = &mut self.member(turn).link.lock().connection;
+    pub fn reconnect(&self, route: Turn) {
+        let connection = &mut self.member(route).link.lock().connection;
         connection.take_if(|(_, created)| Moment::now().since(*created) >= self.connect_timeout);
     }
 
@@ -181,11 +182,13 @@ impl Pool {
 fn endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
     let url = address::url(address, options.is_tls())?;
     if url.starts_with("https://") && !options.is_tls() {
-        let text = format!("{address} is to be spoken to with TLS, which was not set up: see Options");
+        let text = format!("{address} requires TLS; set `Options::tls`");
         return Err(Error::Setup(text));
     }
+
     let endpoint = Endpoint::from_shared(url)
-        .map_err(|error| Error::Setup(format!("{address} is no address: {error}")))?;
+        .map_err(|error| Error::Setup(format!("invalid endpoint {address}: {error}")))?;
+
     // HTTP/2 pings are sent only during calls, as etcd treats pings on an idle connection as an
     // attack and closes it. The kernel's TCP keepalive checks idle connections.
     let endpoint = endpoint

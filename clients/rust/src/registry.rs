@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_grpc::tenure_v1::registry_client::RegistryClient;
-use tenure_proto::tenure::v1::heartbeat_result::Outcome as Beaten;
-use tenure_proto::tenure::v1::register_response::Outcome as Registering;
+use tenure_proto::tenure::v1::heartbeat_result::Outcome as HeartbeatOutcome;
+use tenure_proto::tenure::v1::register_response::Outcome as RegisterOutcome;
 use tenure_proto::tenure::v1::set_instance_request::Change;
-use tenure_proto::tenure::v1::set_instance_response::Outcome as Set;
+use tenure_proto::tenure::v1::set_instance_response::Outcome as SetOutcome;
 use tenure_proto::tenure::v1::{
     DeregisterRequest, Drain, Endpoint, Health, Heartbeat, HeartbeatRequest, HeartbeatResult,
     RegisterRequest, RegisterResponse, Registration, SetInstanceRequest,
@@ -22,7 +22,7 @@ use crate::backoff::Backoff;
 use crate::check::{Check, CheckResult, CheckTimes};
 use crate::client::{Client, Repeat};
 use crate::clock::{Moment, sleep_until, unix_ms, whole_seconds};
-use crate::error::{Error, Fault};
+use crate::error::Error;
 use crate::lifecycle::Resource;
 use crate::login::Channel;
 use crate::resolver::Resolver;
@@ -50,10 +50,14 @@ impl Registry {
             incarnation: unix_ms().max(1),
             ..Registration::default()
         };
-        let takeover = false;
-        let health = Health::Passing;
-        let check = None;
-        Instance { client: self.client.clone(), registration, takeover, health, check }
+
+        Instance {
+            client: self.client.clone(),
+            registration,
+            takeover: false,
+            health: Health::Passing,
+            check: None,
+        }
     }
 
     /// Finds the routable instances of a service and keeps the set up to date. Returns once the
@@ -71,18 +75,19 @@ impl Registry {
             change: Some(Change::Drain(drain)),
             ..SetInstanceRequest::default()
         };
-        let ask = |channel, request| async move { registry(channel).set_instance(request).await };
-        let reply = self.client.call(Repeat::Harmless, request, ask).await?;
-        match reply.outcome() {
-            Set::Set | Set::Unspecified => Ok(()),
-            Set::NotRegistered => Err(Error::refused(format!("{service} has no instance {id}"))),
-            Set::MinAvailable => Err(Error::refused(format!(
-                "without {id} only {} instances of {service} could be sent work, which its policy forbids",
-                reply.routable
+        let send = |channel, request| async move { registry(channel).set_instance(request).await };
+        let response = self.client.call(Repeat::Harmless, request, send).await?;
+
+        match response.outcome() {
+            SetOutcome::Set | SetOutcome::Unspecified => Ok(()),
+            SetOutcome::NotRegistered => Err(Error::refused(format!("{service} has no instance {id}"))),
+            SetOutcome::MinAvailable => Err(Error::refused(format!(
+                "draining {id} would leave {} routable instances of {service}, fewer than its policy requires",
+                response.routable
             ))),
-            Set::Changed => {
-                Err(Error::refused(format!("{id} of {service} was changed meanwhile; look again")))
-            }
+            SetOutcome::Changed => Err(Error::refused(format!(
+                "instance {id} of {service} was modified concurrently; check it and retry"
+            ))),
         }
     }
 }
@@ -106,7 +111,7 @@ impl Registry {
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nobody knows of it before it is registered"]
+#[must_use = "an instance is not registered until `register` is called"]
 pub struct Instance {
     client: Client,
     registration: Registration,
@@ -161,14 +166,14 @@ impl Instance {
     }
 
     /// Sets the health with which the instance is registered. The default is passing. An instance
-    /// that is starting receives no work until [`Registered::set_health`] says otherwise.
+    /// that is starting receives no traffic until [`Registered::set_health`] says otherwise.
     pub fn health(mut self, health: Health) -> Instance {
         self.health = health;
         self
     }
 
     /// Checks the instance for as long as it is registered, and reports its health. It is starting,
-    /// and receives no work, until a check has passed.
+    /// and receives no traffic, until a check has passed.
     ///
     /// ```no_run
     /// # async fn ping() -> std::io::Result<()> { Ok(()) }
@@ -180,12 +185,12 @@ impl Instance {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn check<A, R>(mut self, times: CheckTimes, ask: impl Fn() -> A + Send + Sync + 'static) -> Instance
+    pub fn check<A, R>(mut self, times: CheckTimes, probe: impl Fn() -> A + Send + Sync + 'static) -> Instance
     where
         A: Future<Output = R> + Send + 'static,
         R: Into<CheckResult> + 'static,
     {
-        self.check = Some(Check::new(times, ask));
+        self.check = Some(Check::new(times, probe));
         self.health(Health::Starting)
     }
 
@@ -193,22 +198,27 @@ impl Instance {
         let service = self.registration.service.clone();
         let id = self.registration.id.clone();
         let desired = Desired { registration: self.registration, health: self.health, note: String::new() };
+
         let sent = Moment::now();
-        let reply = register(&self.client, &desired, self.takeover).await?;
-        let ttl = match reply.outcome() {
-            Registering::Registered => seconds(reply.ttl_s),
-            Registering::AlreadyRegistered => {
-                let text =
-                    "is registered by another process that is alive; if this is its restart, take over";
-                let text = format!("{id} of {service} {text}");
+        let response = register(&self.client, &desired, self.takeover).await?;
+        let ttl = match response.outcome() {
+            RegisterOutcome::Registered => seconds(response.ttl_s),
+            RegisterOutcome::AlreadyRegistered => {
+                let text = format!(
+                    "instance {id} of {service} is already registered by another process; \
+                     use takeover if this is a restart"
+                );
                 let reason = ALREADY_REGISTERED.to_owned();
                 return Err(Error::Refused { code: Code::FailedPrecondition, reason, text });
             }
-            Registering::Superseded | Registering::Deregistered | Registering::Unspecified => {
-                let text = "was registered or deregistered later than this process says it started; look at its clock";
-                return Err(Error::refused(format!("{id} of {service} {text}")));
+            RegisterOutcome::Superseded | RegisterOutcome::Deregistered | RegisterOutcome::Unspecified => {
+                return Err(Error::refused(format!(
+                    "instance {id} of {service} was registered or deregistered after this process started; \
+                     check the system clock"
+                )));
             }
         };
+
         let shared = Arc::new(Shared {
             desired: Mutex::new(desired),
             drain: Mutex::default(),
@@ -221,8 +231,8 @@ impl Instance {
         // The check has its own task, so that one that blocks does not delay heartbeats.
         shared.spawn(beat(self.client.clone(), shared.clone(), ttl, sent));
         if let Some(check) = self.check {
-            let checked = shared.clone();
-            shared.spawn(check.run(move |result| checked.set_health(result.health, result.note)));
+            let state = shared.clone();
+            shared.spawn(check.run(move |result| state.set_health(result.health, result.note)));
         }
         Ok(Registered { client: self.client, shared })
     }
@@ -272,20 +282,24 @@ impl Registered {
     pub async fn update(&self, change: impl FnOnce(&mut Registration)) -> Result<(), Error> {
         let desired = {
             let mut desired = self.shared.desired.lock();
-            let before = desired.registration.clone();
+            let previous = desired.registration.clone();
             change(&mut desired.registration);
-            desired.registration.service = before.service;
-            desired.registration.id = before.id;
-            desired.registration.incarnation = before.incarnation;
-            desired.registration.sequence = before.sequence + 1;
+            desired.registration.service = previous.service;
+            desired.registration.id = previous.id;
+            desired.registration.incarnation = previous.incarnation;
+            desired.registration.sequence = previous.sequence + 1;
             desired.clone()
         };
-        let reply = register(&self.client, &desired, false).await?;
-        if is_registered(&reply, &desired.registration) {
+
+        let response = register(&self.client, &desired, false).await?;
+        if is_registered(&response, &desired.registration) {
             return Ok(());
         }
+
         let (service, id) = desired.identity();
-        Err(Error::refused(format!("{id} of {service} was removed, or belongs to another process now")))
+        Err(Error::refused(format!(
+            "instance {id} of {service} was deregistered or taken over by another process"
+        )))
     }
 
     /// Drains this instance: it receives no new work from now on. Finish the remaining work, then
@@ -346,18 +360,21 @@ async fn register(client: &Client, desired: &Desired, takeover: bool) -> Result<
         note: desired.note.clone(),
         takeover,
     };
-    let ask = |channel, request| async move { registry(channel).register(request).await };
-    client.call(Repeat::Harmless, request, ask).await
+
+    let send = |channel, request| async move { registry(channel).register(request).await };
+    client.call(Repeat::Harmless, request, send).await
 }
 
 /// Returns whether the registry has this registration, or a later one of the same process.
-fn is_registered(reply: &RegisterResponse, registration: &Registration) -> bool {
-    let known = reply.instance.as_ref().and_then(|instance| instance.registration.as_ref());
-    let own = known.is_some_and(|known| known.incarnation == registration.incarnation);
-    match reply.outcome() {
-        Registering::Registered => true,
-        Registering::Superseded => own,
-        Registering::AlreadyRegistered | Registering::Deregistered | Registering::Unspecified => false,
+fn is_registered(response: &RegisterResponse, registration: &Registration) -> bool {
+    let stored = response.instance.as_ref().and_then(|instance| instance.registration.as_ref());
+    let is_same_incarnation = stored.is_some_and(|stored| stored.incarnation == registration.incarnation);
+    match response.outcome() {
+        RegisterOutcome::Registered => true,
+        RegisterOutcome::Superseded => is_same_incarnation,
+        RegisterOutcome::AlreadyRegistered | RegisterOutcome::Deregistered | RegisterOutcome::Unspecified => {
+            false
+        }
     }
 }
 
@@ -367,6 +384,7 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
     let mut backoff = Backoff::default();
     let mut drain_due = false;
     let mut round_trip = Duration::ZERO;
+
     loop {
         if drain_due {
             drain_due = shared.restore_drain().await.is_err();
@@ -380,34 +398,38 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
 
         let mut desired = shared.desired.lock().clone();
         let now = Moment::now();
-        let limit = (2 * round_trip).clamp(ttl / 6, ttl / 2);
-        let answer =
-            client.once(limit, |channel| async { registry(channel).beat(desired.heartbeat()).await }).await;
+        let timeout = (2 * round_trip).clamp(ttl / 6, ttl / 2);
+        let attempt =
+            client.once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await }).await;
         round_trip = Moment::now().since(now);
-        let told = match answer {
-            Ok((_, reply)) => reply.results.into_iter().next().unwrap_or_default(),
-            Err(Fault::NotConnected(_) | Fault::NotDone(_) | Fault::Lost(_) | Fault::Answered(_)) => {
+        let result = match attempt {
+            Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
+            Err(_) => {
                 tokio::time::sleep(backoff.pause().min(ttl / 6)).await;
                 continue;
             }
         };
+
         backoff = Backoff::default();
-        match told.outcome() {
-            Beaten::Alive => (ttl, sent) = (time_of(&told, ttl), now),
-            Beaten::NotRegistered | Beaten::Unspecified => {
+        match result.outcome() {
+            HeartbeatOutcome::Alive => {
+                ttl = time_of(&result, ttl);
+                sent = now;
+            }
+            HeartbeatOutcome::NotRegistered | HeartbeatOutcome::Unspecified => {
                 // A draining instance must not be routable until its drain is restored.
                 drain_due = shared.drain.lock().is_some();
                 if drain_due {
                     desired.health = Health::Starting;
                 }
-                let reply = register(&client, &desired, false).await;
-                match reply {
-                    Ok(reply) if is_registered(&reply, &desired.registration) => sent = now,
+                let response = register(&client, &desired, false).await;
+                match response {
+                    Ok(response) if is_registered(&response, &desired.registration) => sent = now,
                     Ok(_) => return shared.replace(),
                     Err(_) => tokio::time::sleep(backoff.pause()).await,
                 }
             }
-            Beaten::Superseded => return shared.replace(),
+            HeartbeatOutcome::Superseded => return shared.replace(),
         }
     }
 }
@@ -415,7 +437,8 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
 impl Shared {
     fn set_health(&self, health: Health, note: String) {
         let mut desired = self.desired.lock();
-        (desired.health, desired.note) = (health, note);
+        desired.health = health;
+        desired.note = note;
         self.changed.notify_one();
     }
 
@@ -431,8 +454,8 @@ impl Shared {
             force: true,
             if_revision: 0,
         };
-        let ask = |channel, request| async move { registry(channel).set_instance(request).await };
-        self.client.call(Repeat::Harmless, request, ask).await.map(drop)
+        let send = |channel, request| async move { registry(channel).set_instance(request).await };
+        self.client.call(Repeat::Harmless, request, send).await.map(drop)
     }
 
     fn replace(&self) {
@@ -456,8 +479,8 @@ impl Shared {
 
 /// Returns the new TTL. An instance that depends on a session has none, and keeps the previous
 /// heartbeat interval.
-fn time_of(told: &HeartbeatResult, before: Duration) -> Duration {
-    if told.ttl_s > 0 { seconds(told.ttl_s) } else { before }
+fn time_of(result: &HeartbeatResult, previous: Duration) -> Duration {
+    if result.ttl_s > 0 { seconds(result.ttl_s) } else { previous }
 }
 
 fn seconds(count: i64) -> Duration {

@@ -25,8 +25,8 @@ impl Remote {
     /// Finds the first revision that is still available. The error of a range request does not
     /// contain it, but that of a watch does.
     async fn compacted(&self, key: Vec<u8>, revision: i64) -> Failure {
-        let asked = async { Changes::next(&mut self.watch(key, Vec::new(), revision).await?).await };
-        match tokio::time::timeout(self.client.options().attempt_timeout, asked).await {
+        let first_change = async { Changes::next(&mut self.watch(key, Vec::new(), revision).await?).await };
+        match tokio::time::timeout(self.client.options().attempt_timeout, first_change).await {
             Ok(Err(failure @ Failure::Compacted { .. })) => failure,
             // The member may not know of the compaction yet. At least the requested revision is
             // gone.
@@ -43,23 +43,24 @@ impl Primitives for Remote {
     type Changes = Watch;
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
-        let ask = |channel, request| async move { kv(channel).txn(request).await };
-        Ok(self.client.call(Repeat::IfNotDone, txn, ask).await?)
+        let send = |channel, request| async move { kv(channel).txn(request).await };
+        Ok(self.client.call(Repeat::IfNotDone, txn, send).await?)
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
-        let ask = |channel, request| async move { kv(channel).range(request).await };
+        let send = |channel, request| async move { kv(channel).range(request).await };
         let key = range.key.clone();
         let revision = range.revision;
-        match self.client.call(Repeat::Harmless, range, ask).await {
+
+        match self.client.call(Repeat::Harmless, range, send).await {
             Err(Error::Compacted { .. }) => Err(self.compacted(key.to_vec(), revision).await),
-            answer => answer.map_err(read),
+            response => response.map_err(read),
         }
     }
 
     async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<Watch, Failure> {
         if from == 0 {
-            return Err(Failure::Invalid("a watch must say from which revision it begins".into()));
+            return Err(Failure::Invalid("a watch requires a start revision".into()));
         }
         Ok(Watching::new(self.client.clone(), key).to(range_end).from(from).await?)
     }
@@ -77,8 +78,8 @@ impl Primitives for Remote {
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        let left = self.leases().time_to_live(lease).await.map_err(read)?;
-        Ok(left.map(|left| TimeLeft { remaining_s: left.remaining_s, granted_s: left.granted_s }))
+        let ttl = self.leases().time_to_live(lease).await.map_err(read)?;
+        Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
 }
 

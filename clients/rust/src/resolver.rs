@@ -58,19 +58,21 @@ impl Drop for Resolver {
 
 impl Resolver {
     pub(crate) async fn start(client: Client, service: &str) -> Result<Resolver, Error> {
-        let question = WatchInstancesRequest {
+        let request = WatchInstancesRequest {
             services: Some(ServiceRange { which: Some(Which::Service(service.to_owned())) }),
             selector: Some(InstanceSelector { routable: true, ..InstanceSelector::default() }),
             ..WatchInstancesRequest::default()
         };
-        let feed = Feed::new(client, question, |channel, request| {
+        let feed = Feed::new(client, request, |channel, request| {
             Box::pin(async move { registry(channel).watch(request).await })
         });
+
         let seen: Arc<Vec<Instance>> = Arc::default();
-        let nothing = Known { instances: seen.clone(), heard: Moment::now(), failed: None };
-        let (tell, known) = watch::channel(nothing);
-        let watching = tokio::spawn(follow(feed.with_heartbeat(HEARTBEAT), tell));
-        let mut resolver = Resolver { known, seen, balance: Balance::default(), watching };
+        let initial = Known { instances: seen.clone(), heard: Moment::now(), failed: None };
+        let (sender, state) = watch::channel(initial);
+        let task = tokio::spawn(follow(feed.with_heartbeat(HEARTBEAT), sender));
+
+        let mut resolver = Resolver { known: state, seen, balance: Balance::default(), watching: task };
         resolver.changed().await?;
         Ok(resolver)
     }
@@ -91,17 +93,18 @@ impl Resolver {
     pub async fn changed(&mut self) -> Result<(), Error> {
         loop {
             {
-                let known = self.known.borrow_and_update();
-                if let Some(error) = &known.failed {
+                let state = self.known.borrow_and_update();
+                if let Some(error) = &state.failed {
                     return Err(error.clone());
                 }
-                if !Arc::ptr_eq(&known.instances, &self.seen) {
-                    self.seen = known.instances.clone();
+                if !Arc::ptr_eq(&state.instances, &self.seen) {
+                    self.seen = state.instances.clone();
                     return Ok(());
                 }
             }
+
             if self.known.changed().await.is_err() {
-                return Err(Error::refused("the registry is not watched any more"));
+                return Err(Error::refused("the registry watch has stopped"));
             }
         }
     }
@@ -114,27 +117,30 @@ impl Resolver {
     }
 }
 
-async fn follow(mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>, tell: watch::Sender<Known>) {
+async fn follow(mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>, sender: watch::Sender<Known>) {
     let mut mirror = Mirror::default();
-    let mut opening = 0;
+    let mut open_count = 0;
+
     loop {
-        let reply = match feed.next().await {
-            Ok(reply) => reply,
+        let response = match feed.next().await {
+            Ok(response) => response,
             Err(error) => {
-                tell.send_modify(|known| known.failed = Some(error));
+                sender.send_modify(|state| state.failed = Some(error));
                 return;
             }
         };
-        if feed.openings != opening {
-            opening = feed.openings;
+
+        if feed.openings != open_count {
+            open_count = feed.openings;
             mirror.begin_anew();
         }
-        let changed = reply.event.is_some_and(|event| mirror.take(event));
+        let changed = response.event.is_some_and(|event| mirror.take(event));
         feed.question.after_revision = mirror.revision;
-        tell.send_modify(|known| {
-            known.heard = Moment::now();
+
+        sender.send_modify(|state| {
+            state.heard = Moment::now();
             if changed {
-                known.instances = Arc::new(mirror.instances.values().cloned().collect());
+                state.instances = Arc::new(mirror.instances.values().cloned().collect());
             }
         });
     }
@@ -239,16 +245,18 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_leaves_what_was_known_until_the_new_snapshot_is_whole() {
+    fn reset_keeps_instances_until_the_snapshot_is_complete() {
         let mut mirror = Mirror::default();
         assert!(!mirror.take(part(&["a"])));
         assert!(!mirror.take(part(&["b"])));
         assert!(ids(&mirror).is_empty());
         assert!(mirror.take(end(10)));
         assert_eq!(ids(&mirror), ["a", "b"]);
+
         mirror.take(Event::Reset(Reset { compact_revision: 20 }));
         mirror.take(part(&["c"]));
         assert_eq!((ids(&mirror), mirror.revision), (vec!["a", "b"], 0));
+
         // The stream breaks. Parts of the interrupted snapshot must not reappear.
         mirror.begin_anew();
         mirror.take(part(&["d"]));
@@ -257,12 +265,14 @@ mod tests {
     }
 
     #[test]
-    fn deltas_count_once_and_in_order() {
+    fn deltas_apply_once_and_in_order() {
         let mut mirror = Mirror::default();
         mirror.take(end(10));
+
         assert!(mirror.take(delta(11, &["a", "b"], &[])));
         assert!(mirror.take(delta(12, &[], &["a"])));
-        assert!(!mirror.take(delta(11, &["a"], &["b"])), "told again after a reconnect");
+        assert!(!mirror.take(delta(11, &["a"], &["b"])), "a repeated delta must be ignored");
+
         mirror.take(Event::Bookmark(Bookmark { revision: 20 }));
         assert!(!mirror.take(delta(20, &["c"], &[])));
         assert_eq!((ids(&mirror), mirror.revision), (vec!["b"], 20));

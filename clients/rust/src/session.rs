@@ -54,10 +54,10 @@ pub enum Loss {
     #[error("no renewal was confirmed in time")]
     NotRenewed,
     /// The server reported that the session no longer exists.
-    #[error("the server ended it")]
+    #[error("the server ended the session")]
     Ended,
     /// This client closed the session.
-    #[error("it was closed")]
+    #[error("the session was closed")]
     Closed,
 }
 
@@ -70,7 +70,7 @@ pub enum Loss {
 /// let session = client.session(Duration::from_secs(15)).await?;
 /// client.kv().put("workers/7", "here").lease(session.id()).await?;
 /// let loss = session.lost().await;
-/// println!("not to be relied on any more: {loss}");
+/// println!("session lost: {loss}");
 /// # Ok(())
 /// # }
 /// ```
@@ -130,15 +130,16 @@ impl Session {
         let request = OpenSessionRequest { ttl, labels: with_process_labels(labels), client_key };
 
         // A repeated request renews the session, so the TTL counts from the last attempt.
-        let ask = |channel, request| async move {
+        let send = |channel, request| async move {
             let sent = Moment::now();
             Ok(sessions(channel).open(request).await?.map(|response| (sent, response)))
         };
-        let (sent, opened) = match client.call(Repeat::Harmless, request, ask).await {
+        let (sent, opened) = match client.call(Repeat::Harmless, request, send).await {
             Ok((sent, opened)) => (sent, Some(opened)),
             Err(Error::Refused { code: Code::Unimplemented, .. }) => (Moment::now(), None),
             Err(error) => return Err(error),
         };
+
         let (id, ttl_s) = match &opened {
             Some(opened) => {
                 opened.session.as_ref().map(|session| (session.id, session.ttl)).unwrap_or_default()
@@ -147,7 +148,7 @@ impl Session {
         };
 
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
-        let life = Arc::new(Life {
+        let core = Arc::new(Life {
             id,
             client: client.clone(),
             is_plain_lease: opened.is_none(),
@@ -164,12 +165,12 @@ impl Session {
             changed: watch::Sender::new(()),
             closed_on_server: AtomicBool::new(false),
         });
-        client.lifecycle().adopt(life.clone()).await?;
+        client.lifecycle().adopt(core.clone()).await?;
 
         tracing::debug!(session = format_args!("{id:x}"), ttl_s, "session opened");
         client.lifecycle().announce(id, ConnectionState::Connected);
-        let renewal = tokio::spawn(renewal::maintain(life.clone()));
-        Ok(Session { handle: Arc::new(Handle { life, renewal }) })
+        let renewal = tokio::spawn(renewal::maintain(core.clone()));
+        Ok(Session { handle: Arc::new(Handle { life: core, renewal }) })
     }
 
     pub(crate) fn life(&self) -> &Life {
@@ -194,10 +195,10 @@ impl Session {
     /// Returns how long the session's locks, terms and keys may still be relied on. Zero once the
     /// session is lost.
     pub fn remaining(&self) -> Duration {
-        let life = &self.handle.life;
-        match life.state() {
+        let core = &self.handle.life;
+        match core.state() {
             State::Lost(_) => Duration::ZERO,
-            State::Held | State::Doubtful => life.deadline().stop_at().since(Moment::now()),
+            State::Held | State::Doubtful => core.deadline().stop_at().since(Moment::now()),
         }
     }
 
@@ -303,14 +304,14 @@ impl Life {
     /// the whole session for each one.
     pub async fn end_acquisitions(&self, ids: Vec<i64>) -> Result<(), Error> {
         self.ids_to_end.lock().extend(&ids);
-        let turn = tokio::time::timeout(self.client.options().request_timeout, self.end_turn.lock()).await;
-        let _turn = turn.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
+        let guard = tokio::time::timeout(self.client.options().request_timeout, self.end_turn.lock()).await;
+        let _guard = guard.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
 
         while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
             let batch: Vec<i64> = self.ids_to_end.lock().iter().copied().take(END_BATCH_MAX).collect();
             let request = EndAcquisitionsRequest { session: self.id, acquisition_ids: batch.clone() };
-            let ask = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
-            self.client.call(Repeat::Harmless, request, ask).await?;
+            let send = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
+            self.client.call(Repeat::Harmless, request, send).await?;
 
             self.ids_to_end.lock().retain(|id| batch.binary_search(id).is_err());
         }
@@ -331,8 +332,8 @@ impl Life {
         if self.is_plain_lease {
             self.client.leases().revoke(self.id).await?;
         } else {
-            let ask = |channel, request| async move { sessions(channel).close(request).await };
-            self.client.call(Repeat::Harmless, CloseSessionRequest { session: self.id }, ask).await?;
+            let send = |channel, request| async move { sessions(channel).close(request).await };
+            self.client.call(Repeat::Harmless, CloseSessionRequest { session: self.id }, send).await?;
         }
         self.closed_on_server.store(true, Ordering::Relaxed);
         Ok(())

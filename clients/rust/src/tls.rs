@@ -92,6 +92,7 @@ impl Client {
 fn read(path: &Path, kind: &str) -> Result<String, Error> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| Error::Setup(format!("cannot read {file}: {error}")))?;
+
     let text = String::from_utf8_lossy(&bytes);
     if !text.contains(&format!("{kind}-----")) {
         let text = format!("{file} has no {}; save it as PEM, in UTF-8", kind.to_lowercase());
@@ -105,17 +106,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_saved_on_windows_are_read_and_others_explained() {
+    fn read_accepts_a_bom_and_explains_other_encodings() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read_as = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
             read(file.path(), "CERTIFICATE").map_err(|error| error.to_string())
         };
+
         const PEM: &str = "-----BEGIN CERTIFICATE-----\r\n";
         assert_eq!(read_as(format!("\u{feff}{PEM}").as_bytes()).as_deref(), Ok(PEM));
+
         let utf16: Vec<u8> = PEM.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for wrong in [utf16.as_slice(), b""] {
-            assert!(read_as(wrong).unwrap_err().ends_with("has no certificate; save it as PEM, in UTF-8"));
+        for invalid in [utf16.as_slice(), b""] {
+            assert!(read_as(invalid).unwrap_err().ends_with("has no certificate; save it as PEM, in UTF-8"));
         }
     }
 }

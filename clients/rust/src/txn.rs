@@ -13,18 +13,18 @@ use crate::kv::{Delete, Get, Kv, Put};
 /// ```no_run
 /// use tenure_client::when;
 /// # async fn example(kv: tenure_client::Kv) -> Result<(), tenure_client::Error> {
-/// let done = kv.txn()
+/// let outcome = kv.txn()
 ///     .when(when::absent("leader"))
 ///     .then(kv.put("leader", "me"))
 ///     .otherwise(kv.get("leader"))
 ///     .commit()
 ///     .await?;
-/// println!("{}", if done.succeeded { "it is me" } else { "somebody else was first" });
+/// println!("{}", if outcome.succeeded { "elected" } else { "not elected" });
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is sent before commit"]
+#[must_use = "a transaction is not sent until `commit` is called"]
 pub struct Txn {
     kv: Kv,
     txn: TxnRequest,
@@ -104,35 +104,35 @@ pub mod when {
 
     /// Compares the revision that created the key; 0 if it does not exist. A holder's key whose
     /// creation revision equals a fencing token proves that this grant is still current.
-    pub fn created(key: impl AsRef<[u8]>, is: Is, revision: i64) -> Compare {
-        compare(key, is, CompareTarget::Create, TargetUnion::CreateRevision(revision))
+    pub fn created(key: impl AsRef<[u8]>, operator: Is, revision: i64) -> Compare {
+        compare(key, operator, CompareTarget::Create, TargetUnion::CreateRevision(revision))
     }
 
     /// Compares the revision of the key's last write; 0 if it does not exist.
-    pub fn changed(key: impl AsRef<[u8]>, is: Is, revision: i64) -> Compare {
-        compare(key, is, CompareTarget::Mod, TargetUnion::ModRevision(revision))
+    pub fn changed(key: impl AsRef<[u8]>, operator: Is, revision: i64) -> Compare {
+        compare(key, operator, CompareTarget::Mod, TargetUnion::ModRevision(revision))
     }
 
     /// Compares the number of writes since the key was created, including its creation.
-    pub fn version(key: impl AsRef<[u8]>, is: Is, version: i64) -> Compare {
-        compare(key, is, CompareTarget::Version, TargetUnion::Version(version))
+    pub fn version(key: impl AsRef<[u8]>, operator: Is, version: i64) -> Compare {
+        compare(key, operator, CompareTarget::Version, TargetUnion::Version(version))
     }
 
-    pub fn value(key: impl AsRef<[u8]>, is: Is, value: impl AsRef<[u8]>) -> Compare {
-        compare(key, is, CompareTarget::Value, TargetUnion::Value(key::bytes(value)))
+    pub fn value(key: impl AsRef<[u8]>, operator: Is, value: impl AsRef<[u8]>) -> Compare {
+        compare(key, operator, CompareTarget::Value, TargetUnion::Value(key::bytes(value)))
     }
 
     /// Compares the lease that the key is attached to; 0 if there is none.
-    pub fn lease(key: impl AsRef<[u8]>, is: Is, lease: i64) -> Compare {
-        compare(key, is, CompareTarget::Lease, TargetUnion::Lease(lease))
+    pub fn lease(key: impl AsRef<[u8]>, operator: Is, lease: i64) -> Compare {
+        compare(key, operator, CompareTarget::Lease, TargetUnion::Lease(lease))
     }
 
-    fn compare(key: impl AsRef<[u8]>, is: Is, target: CompareTarget, to: TargetUnion) -> Compare {
+    fn compare(key: impl AsRef<[u8]>, operator: Is, target: CompareTarget, operand: TargetUnion) -> Compare {
         Compare {
-            result: is.into(),
+            result: operator.into(),
             target: target.into(),
             key: key::bytes(key),
-            target_union: Some(to),
+            target_union: Some(operand),
             range_end: bytes::Bytes::new(),
         }
     }

@@ -63,18 +63,18 @@ impl Campaign {
         Campaign { session: session.clone(), feed: feed.with_heartbeat(HEARTBEAT) }
     }
 
-    /// Waits for the election. Returns `None` at `give_up`, or if an unused term has ended.
-    pub async fn elected(&mut self, give_up: Moment) -> Result<Option<Elected>, Error> {
+    /// Waits for the election. Returns `None` at `deadline`, or if an unused term has ended.
+    pub async fn elected(&mut self, deadline: Moment) -> Result<Option<Elected>, Error> {
         use campaign_event::Event;
 
         // The first event is awaited even if the time is over.
-        let mut limit = give_up.max(Moment::now().after(self.session.client().options().request_timeout));
+        let mut limit = deadline.max(Moment::now().after(self.session.client().options().request_timeout));
         loop {
             let message = tokio::select! {
                 message = self.feed.next() => message?,
                 () = sleep_until(limit) => return Ok(None),
             };
-            limit = give_up;
+            limit = deadline;
 
             match message.event {
                 Some(Event::Elected(elected)) => return Ok(Some(elected)),

@@ -17,13 +17,13 @@ pub struct Users {
 }
 
 macro_rules! calls {
-    ($($(#[$about:meta])* $repeat:ident $name:ident($method:ident: $request:ty) -> $response:ty;)*) => {
+    ($($(#[$doc:meta])* $repeat:ident $name:ident($method:ident: $request:ty) -> $response:ty;)*) => {
         impl Users {
             $(
-                $(#[$about])*
+                $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, Error> {
-                    let ask = |channel, request| async move { AuthClient::new(channel).$method(request).await };
-                    self.client.call(Repeat::$repeat, request, ask).await
+                    let send = |channel, request| async move { AuthClient::new(channel).$method(request).await };
+                    self.client.call(Repeat::$repeat, request, send).await
                 }
             )*
         }
@@ -60,26 +60,28 @@ impl Users {
     }
 
     /// Returns the newest change of each key in a range and the user who made it. Only a Tenure
-    /// server answers this.
+    /// server supports this.
     pub async fn last_changes(&self, request: LastChangesRequest) -> Result<LastChangesResponse, Error> {
-        let ask = |channel, request| async move { KeysClient::new(channel).last_changes(request).await };
-        self.client.call(Repeat::Harmless, request, ask).await
+        let send = |channel, request| async move { KeysClient::new(channel).last_changes(request).await };
+        self.client.call(Repeat::Harmless, request, send).await
     }
 
     /// Returns the user that this client's calls are made as, or `None` if there is none. Only a
-    /// Tenure server answers this.
+    /// Tenure server supports this.
     pub async fn whoami(&self) -> Result<Option<String>, Error> {
-        let ask = |channel, request| async move {
-            let answer = AuthClient::new(channel).auth_status(request).await?;
-            let name = answer.metadata().get_bin("tenure-user-bin").and_then(|name| name.to_bytes().ok());
+        let send = |channel, request| async move {
+            let response = AuthClient::new(channel).auth_status(request).await?;
+            let name = response.metadata().get_bin("tenure-user-bin").and_then(|name| name.to_bytes().ok());
             Ok(Response::new(name.map(|name| String::from_utf8_lossy(&name).into_owned())))
         };
-        let found = self.client.call(Repeat::Harmless, AuthStatusRequest {}, ask).await?;
-        if found.is_some() || !self.client.has_user() {
-            return Ok(found);
+
+        let user = self.client.call(Repeat::Harmless, AuthStatusRequest {}, send).await?;
+        if user.is_some() || !self.client.has_user() {
+            return Ok(user);
         }
+
         // Asking for the status needs no login, so there may have been none yet.
         self.client.log_in().await?;
-        self.client.call(Repeat::Harmless, AuthStatusRequest {}, ask).await
+        self.client.call(Repeat::Harmless, AuthStatusRequest {}, send).await
     }
 }

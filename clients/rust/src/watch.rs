@@ -28,7 +28,7 @@ use crate::pool::Turn;
 
 /// A watch under construction. Await it to start the watch.
 #[derive(Clone)]
-#[must_use = "nothing is watched before it is awaited"]
+#[must_use = "a watch does not start unless awaited"]
 pub struct Watching {
     client: Client,
     create: WatchCreateRequest,
@@ -93,6 +93,7 @@ impl IntoFuture for Watching {
                 logins: 0,
                 progress: Progress::new(),
             };
+
             // A watch with a start revision misses nothing, however late its stream is opened.
             if watch.create.start_revision == 0 {
                 watch.begin().await?;
@@ -201,21 +202,22 @@ impl Watch {
     }
 
     async fn hear(&mut self) {
-        let Some(conversation) = &mut self.conversation else {
+        let Some(stream) = &mut self.conversation else {
             match self.open().await {
-                Ok(conversation) => self.conversation = Some(conversation),
+                Ok(stream) => self.conversation = Some(stream),
                 Err(error) if error.is_transient() => tokio::time::sleep(self.backoff.pause()).await,
                 Err(error) => self.ended = Some(error),
             }
             return;
         };
 
-        let received = self.client.receive(conversation, Moment(Duration::MAX));
+        let received = self.client.receive(stream, Moment(Duration::MAX));
         let received = tokio::time::timeout(self.progress.due.since(Moment::now()), received).await;
         self.progress.due = Moment::now().after(PROGRESS_INTERVAL);
+
         match received {
             Err(_) if self.progress.ask() => return,
-            Err(_) => self.client.pool().leave(conversation.0),
+            Err(_) => self.client.pool().leave(stream.0),
             Ok(Ok(Some(response))) => return self.take(response),
             Ok(Ok(None)) => {}
             Ok(Err(error)) => self.ended = Some(error),
@@ -256,6 +258,7 @@ impl Watch {
 
     fn take(&mut self, response: WatchResponse) {
         let revision = response.header.map_or(0, |header| header.revision);
+
         // A member reports a missing or invalid token here, and not when the stream opens.
         let needs_login = self.client.may_log_in_after(&response.cancel_reason);
         if response.canceled && needs_login && self.logins < LOGINS_MAX {
@@ -263,12 +266,15 @@ impl Watch {
             self.conversation = None;
             return;
         }
+
+        // If the compacted revisions are known to contain no events, resume after them.
         let resume_at = self.progress.revision_at_open + 1;
         if (1..=resume_at).contains(&response.compact_revision) && resume_at > self.create.start_revision {
             self.create.start_revision = resume_at;
             self.conversation = None;
             return;
         }
+
         if response.canceled {
             self.ended = Some(match response.compact_revision {
                 0 => Error::refused(format!("the watch was refused: {}", response.cancel_reason)),
@@ -276,42 +282,48 @@ impl Watch {
             });
             return;
         }
+
         self.backoff = Backoff::default();
-        let next = &mut self.create.start_revision;
+        let next_revision = &mut self.create.start_revision;
         if response.created {
             self.logins = 0;
-            if *next == 0 {
-                *next = revision + 1;
+            if *next_revision == 0 {
+                *next_revision = revision + 1;
             }
             return;
         }
-        let whole = !response.fragment;
-        let progress = response.events.is_empty();
+
+        let is_progress = response.events.is_empty();
         self.progress.unanswered = 0;
-        if !progress {
-            (self.progress.revision, self.progress.revision_at_open) = (0, 0);
+        if !is_progress {
+            self.progress.revision = 0;
+            self.progress.revision_at_open = 0;
         } else if response.watch_id == PROGRESS_WATCH_ID {
             self.progress.revision = revision;
             return;
         }
 
         self.gathered.extend(response.events);
-        if !whole {
+        if response.fragment {
             return;
         }
+
         for event in self.gathered.drain(..) {
-            let at = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             match self.ready.back_mut() {
-                Some(change) if change.revision == at => change.events.push(event),
-                _ if at >= *next => self.ready.push_back(Change { revision: at, events: vec![event] }),
+                Some(change) if change.revision == revision => change.events.push(event),
+                _ if revision >= *next_revision => {
+                    self.ready.push_back(Change { revision, events: vec![event] })
+                }
                 _ => {}
             }
         }
-        *next = match self.ready.back() {
-            Some(last) => (*next).max(last.revision + 1),
+
+        *next_revision = match self.ready.back() {
+            Some(last) => (*next_revision).max(last.revision + 1),
             // The server has reported everything up to this revision.
-            None if progress => (*next).max(revision + 1),
-            None => *next,
+            None if is_progress => (*next_revision).max(revision + 1),
+            None => *next_revision,
         };
     }
 }

@@ -42,16 +42,17 @@ struct Player {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_case_holds() {
+async fn shared_conformance_cases_pass() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../conformance/cases.json");
     let cases: Vec<Value> = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    let mut player = Player::new(Cluster::start(3), 0, Duration::ZERO);
+
+    let mut runner = Player::new(Cluster::start(3), 0, Duration::ZERO);
     for case in &cases {
         eprintln!("{}", case["name"]);
         let ttl = Duration::from_secs(case["ttl"].as_u64().unwrap_or(15));
-        player = Player::new(player.cluster, player.run + 1, ttl);
+        runner = Player::new(runner.cluster, runner.run + 1, ttl);
         for step in case["steps"].as_array().unwrap() {
-            player.play(step).await;
+            runner.play(step).await;
         }
     }
 }
@@ -65,10 +66,10 @@ fn within(step: &Value) -> Duration {
 }
 
 impl Player {
-    fn new(cluster: Cluster, run: usize, ttl: Duration) -> Player {
+    fn new(cluster: Cluster, case_number: usize, ttl: Duration) -> Player {
         Player {
             cluster,
-            run,
+            run: case_number,
             ttl,
             clients: HashMap::new(),
             locks: HashMap::new(),
@@ -90,6 +91,7 @@ impl Player {
             let session = client.session(self.ttl).await.unwrap();
             self.clients.insert(name.clone(), (client, session));
         }
+
         match text(step, "do") {
             "acquire" => self.acquire(&name, step).await,
             "begin to wait" => self.begin_to_wait(name, step).await,
@@ -99,16 +101,20 @@ impl Player {
                 self.take(&name, locked, false);
             }
             "write" => {
-                let done = self.held[&name].kv().put(self.named("written"), &name).await;
-                assert_eq!(matches!(done, Err(Error::Stale(_))), text(step, "expect") == "stale", "{done:?}");
+                let result = self.held[&name].kv().put(self.named("written"), &name).await;
+                assert_eq!(
+                    matches!(result, Err(Error::Stale(_))),
+                    text(step, "expect") == "stale",
+                    "{result:?}"
+                );
             }
             "check" => {
                 assert_eq!(self.held[&name].check().is_ok(), text(step, "expect") == "held");
             }
             "lost" => {
-                let left = within(step).saturating_sub(self.blamed.elapsed());
-                let why = timeout(left, self.held[&name].lost()).await.unwrap();
-                assert!(why.to_string().contains(text(step, "because")), "{why}");
+                let remaining = within(step).saturating_sub(self.blamed.elapsed());
+                let error = timeout(remaining, self.held[&name].lost()).await.unwrap();
+                assert!(error.to_string().contains(text(step, "because")), "{error}");
             }
             "release" => self.locks.remove(&name).unwrap().release().await.unwrap(),
             "fault" => self.fault(step).await,
@@ -118,36 +124,41 @@ impl Player {
                 timeout(within(step), elected).await.unwrap().unwrap();
             }
             "resign" => {
-                let standing = self.standing.remove(&name).unwrap();
-                standing.resign.send(()).unwrap();
-                standing.done.await.unwrap().unwrap();
+                let running = self.standing.remove(&name).unwrap();
+                running.resign.send(()).unwrap();
+                running.done.await.unwrap().unwrap();
             }
             "leader" => {
                 let election = self.clients[&name].0.election(self.named(text(step, "election")));
-                let told = election.leader().await.unwrap();
-                let value = told.term.filter(|_| !told.vacant).map(|term| term.value).unwrap_or_default();
+                let response = election.leader().await.unwrap();
+                let value =
+                    response.term.filter(|_| !response.vacant).map(|term| term.value).unwrap_or_default();
                 assert_eq!(value, text(step, "expect"));
             }
-            "register" => {
-                let registry = self.clients[&name].0.registry();
-                let instance = registry.instance(self.named(text(step, "service")), &name);
-                let mut instance = instance.endpoint("", "h", 80);
-                if !text(step, "check").is_empty() {
-                    self.set_check(step);
-                    let times = CheckTimes { every: Duration::from_millis(100), ..CheckTimes::default() };
-                    let is_passing = self.is_passing.clone();
-                    instance = instance.check(times, move || {
-                        let passes = is_passing.load(Ordering::Relaxed);
-                        async move { if passes { Ok(()) } else { Err("no database") } }
-                    });
-                }
-                self.instances.insert(name, instance.register().await.unwrap());
-            }
+            "register" => self.register(name, step).await,
             "set check" => self.set_check(step),
             "deregister" => self.instances.remove(&name).unwrap().deregister().await.unwrap(),
             "found" => self.found(&name, step).await,
-            other => panic!("{other} is no step"),
+            other => panic!("unknown step {other}"),
         }
+    }
+
+    async fn register(&mut self, name: String, step: &Value) {
+        let registry = self.clients[&name].0.registry();
+        let instance = registry.instance(self.named(text(step, "service")), &name);
+        let mut instance = instance.endpoint("", "h", 80);
+
+        if !text(step, "check").is_empty() {
+            self.set_check(step);
+            let times = CheckTimes { every: Duration::from_millis(100), ..CheckTimes::default() };
+            let is_passing = self.is_passing.clone();
+            instance = instance.check(times, move || {
+                let passes = is_passing.load(Ordering::Relaxed);
+                async move { if passes { Ok(()) } else { Err("no database") } }
+            });
+        }
+
+        self.instances.insert(name, instance.register().await.unwrap());
     }
 
     fn set_check(&self, step: &Value) {
@@ -164,8 +175,8 @@ impl Player {
     }
 
     fn take(&mut self, client: &str, locked: Locked, shared: bool) {
-        let before = self.tokens.insert(locked.name().to_owned(), locked.token()).unwrap_or_default();
-        assert!(shared || locked.token() > before, "tokens grow");
+        let previous_token = self.tokens.insert(locked.name().to_owned(), locked.token()).unwrap_or_default();
+        assert!(shared || locked.token() > previous_token, "tokens must increase");
         self.held.insert(client.to_owned(), locked.held());
         self.locks.insert(client.to_owned(), locked);
     }
@@ -176,12 +187,14 @@ impl Player {
         if shared {
             lock = lock.shared();
         }
+
         let locked = match step["wait"].as_f64() {
             Some(0.0) => lock.try_acquire().await,
             Some(wait) => lock.acquire_within(Duration::from_secs_f64(wait)).await,
             None => lock.acquire().await.map(Some),
         };
         let locked = locked.unwrap();
+
         assert_eq!(locked.is_some(), text(step, "expect") == "held");
         if let Some(locked) = locked {
             self.take(client, locked, shared);
@@ -190,9 +203,10 @@ impl Player {
 
     async fn begin_to_wait(&mut self, client: String, step: &Value) {
         let lock = self.lock(&client, text(step, "lock"));
-        let looked_at = lock.clone();
+        let observed = lock.clone();
         self.waiting.insert(client, tokio::spawn(async move { lock.acquire().await }));
-        while looked_at.inspect().await.unwrap().lock.unwrap().waiter_count < self.waiting.len() as i64 {
+
+        while observed.inspect().await.unwrap().lock.unwrap().waiter_count < self.waiting.len() as i64 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -201,22 +215,24 @@ impl Player {
         let election = self.clients[&client].0.election(self.named(text(step, "election")));
         let session = &self.clients[&client].1;
         let candidate = election.candidate(&client).value(text(step, "value")).session(session);
-        let (tell, elected) = oneshot::channel();
+
+        let (elected_sender, elected) = oneshot::channel();
         let (resign, resigned) = oneshot::channel();
         let lead = |term: Term| async move {
-            let _ = tell.send(term);
+            let _ = elected_sender.send(term);
             let _ = resigned.await;
         };
-        let done = tokio::spawn(async move { candidate.run(lead).await });
-        let mut standing = Standing { elected: Some(elected), resign, done };
+        let task = tokio::spawn(async move { candidate.run(lead).await });
+        let mut running = Standing { elected: Some(elected), resign, done: task };
+
         if text(step, "do") == "lead" {
-            standing.elected.take().unwrap().await.unwrap();
+            running.elected.take().unwrap().await.unwrap();
         } else {
             while election.leader().await.unwrap().candidates.is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        self.standing.insert(client, standing);
+        self.standing.insert(client, running);
     }
 
     async fn found(&mut self, client: &str, step: &Value) {
@@ -226,43 +242,47 @@ impl Player {
             let service = self.named(text(step, "service"));
             self.resolvers.insert(client.to_owned(), registry.resolve(&service).await.unwrap());
         }
+
         let resolver = self.resolvers.get_mut(client).unwrap();
-        let found = async {
+        let resolved = async {
             while resolver.instances().len() != count {
                 resolver.changed().await.unwrap();
             }
         };
-        timeout(within(step), found).await.unwrap();
+        timeout(within(step), resolved).await.unwrap();
     }
 
     async fn fault(&mut self, step: &Value) {
-        let words: Vec<&str> =
-            step["words"].as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect();
+        let arguments: Vec<&str> =
+            step["words"].as_array().unwrap().iter().map(|argument| argument.as_str().unwrap()).collect();
         self.blamed = Instant::now();
-        let [verb, which, ..] = words[..] else { panic!("{words:?}") };
-        if verb == "break" {
-            return self.break_lock(which.trim_start_matches('$'), words[2]).await;
+
+        let [action, target, ..] = arguments[..] else { panic!("{arguments:?}") };
+        if action == "break" {
+            return self.break_lock(target.trim_start_matches('$'), arguments[2]).await;
         }
-        let chosen = match which {
+
+        let indexes = match target {
             "all" => 0..3,
             "leader" => {
                 let leader = self.cluster.leader().await;
                 leader..leader + 1
             }
-            number => {
-                let number = number.parse().unwrap();
-                number..number + 1
+            index => {
+                let index = index.parse().unwrap();
+                index..index + 1
             }
         };
-        for number in chosen {
-            let member = &mut self.cluster.members[number];
-            match verb {
+
+        for index in indexes {
+            let member = &mut self.cluster.members[index];
+            match action {
                 "freeze" => member.freeze(),
                 "thaw" => member.go_on(),
                 "kill" => member.kill(),
                 "start" if member.is_running() => {}
                 "start" => member.restart(),
-                other => panic!("{other} is no fault"),
+                other => panic!("unknown fault {other}"),
             }
         }
     }
@@ -270,8 +290,9 @@ impl Player {
     async fn break_lock(&self, name: &str, reason: &str) {
         let client = Client::connect(&self.cluster.endpoints().join(",")).unwrap();
         let name = self.named(name);
-        let found = client.lock(&name).inspect().await.unwrap();
-        let token = found.holders[0].token;
+        let state = client.lock(&name).inspect().await.unwrap();
+        let token = state.holders[0].token;
+
         let request =
             BreakLockRequest { name, token, reason: reason.to_owned(), ..BreakLockRequest::default() };
         assert!(client.operate().break_lock(request).await.unwrap().broken);

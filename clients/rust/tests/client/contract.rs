@@ -48,11 +48,12 @@ async fn revoked_lock_is_acknowledged_after_its_work_has_returned() {
 }
 
 #[tokio::test]
-async fn work_does_not_start_on_a_lost_grant_and_handles_fail_after_a_release() {
+async fn lost_or_released_grant_cannot_be_used() {
     let (_cluster, client, _) = start().await;
     let locked = client.lock("x").acquire().await.unwrap();
     break_lock(&client, locked.token()).await;
     bounded(locked.lost()).await;
+
     let mut started = false;
     locked.run(async |_| started = true).await.unwrap_err();
     assert!(!started);
@@ -99,7 +100,7 @@ async fn term_that_ended_during_a_disconnection_is_lost() {
 }
 
 #[tokio::test]
-async fn cancelled_and_panicking_holders_keep_nothing() {
+async fn cancelled_and_panicking_holders_release_their_grants() {
     let (_cluster, client, session) = start().await;
     let lock = client.lock("x").session(&session);
     let candidate = client.election("e").candidate("a").session(&session);
@@ -108,6 +109,7 @@ async fn cancelled_and_panicking_holders_keep_nothing() {
         timeout(limit, lock.run(|_| pending::<()>())).await.unwrap_err();
         timeout(limit, candidate.run(|_| pending::<()>())).await.unwrap_err();
     }
+
     let locking = tokio::spawn(async move { lock.run(|_| async { panic!("in the work") }).await });
     let leading = tokio::spawn(async move { candidate.run(|_| async { panic!("in the work") }).await });
     assert!(bounded(locking).await.is_err() && bounded(leading).await.is_err());
@@ -148,7 +150,7 @@ async fn nested_acquisition_fails_if_it_would_deadlock() {
 }
 
 #[tokio::test]
-async fn close_stops_the_work_first_and_leaves_nothing() {
+async fn close_stops_the_work_before_releasing_resources() {
     let (cluster, client, session) = start().await;
     let other = cluster.client();
     let _registered = client.registry().instance("web", "w1").register().await.unwrap();
@@ -166,9 +168,13 @@ async fn close_stops_the_work_first_and_leaves_nothing() {
         started.notified().await;
         client.close().await
     };
-    let (worked, closed, watched) = bounded(futures::future::join3(work, close, watch.next())).await;
+    let (work_result, close_result, watch_result) =
+        bounded(futures::future::join3(work, close, watch.next())).await;
 
-    assert!(matches!((worked, closed, watched), (Err(Error::Lost(_)), Ok(()), Err(Error::Closed))));
+    assert!(matches!(
+        (work_result, close_result, watch_result),
+        (Err(Error::Lost(_)), Ok(()), Err(Error::Closed))
+    ));
     assert_eq!(client.kv().get("k").await, Err(Error::Closed));
     assert!(other.registry().resolve("web").await.unwrap().instances().is_empty());
     until("the lock is free", || is_free(&other)).await;
@@ -199,23 +205,23 @@ async fn candidate_survives_an_outage_and_reports_its_connection() {
     let proxy = Proxy::before(cluster.endpoint()).await;
     let client = Client::connect(&proxy.endpoint).unwrap();
     let mut events = client.connection_events();
-    let leads = Notify::new();
+    let elected = Notify::new();
 
     let outage = async {
-        leads.notified().await;
+        elected.notified().await;
         proxy.set(Mode::Cut);
         for state in [Connected, Suspended, Lost] {
             while events.next().await.unwrap().state != state {}
         }
         proxy.set(Mode::Pass);
-        leads.notified().await;
+        elected.notified().await;
 
         let rival = direct.election("e").candidate("b");
         assert_eq!(rival.run_within(Duration::ZERO, async |_| ()).await, Ok(None));
     };
     let candidate = client.election("e").candidate("a").ttl(Duration::from_secs(5));
     let leading = candidate.run_until(outage, |term| {
-        leads.notify_one();
+        elected.notify_one();
         async move { drop(term.lost().await) }
     });
 
@@ -247,6 +253,7 @@ async fn observer_starts_again_when_epochs_go_back() {
         for _ in 0..writes {
             client.kv().put("k", "v").await.unwrap();
         }
+
         for _ in 0..terms {
             let candidate = client.election("e").candidate(id).value(id);
             let observed = candidate.run(async |_| {

@@ -44,16 +44,17 @@ async fn held_by(client: &Client, name: &str) -> Option<i64> {
 
 /// L20, E14.
 #[tokio::test]
-async fn a_lock_is_given_back_when_the_code_has_ended_and_not_before() {
+async fn lock_is_released_only_after_the_work_ends() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let ended = Arc::new(AtomicBool::new(false));
+
     let lock = client.lock("x");
     let first = lock.run(|held| {
         let client = client.clone();
         let ended = ended.clone();
         async move {
-            until("another waits", || async {
+            until("a waiter is queued", || async {
                 client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count == 1
             })
             .await;
@@ -63,12 +64,13 @@ async fn a_lock_is_given_back_when_the_code_has_ended_and_not_before() {
         }
     });
     let second = async {
-        until("the first holds it", || async { held_by(&client, "x").await.is_some() }).await;
+        until("the lock is held", || async { held_by(&client, "x").await.is_some() }).await;
         let second = client.lock("x").acquire().await.unwrap();
         assert!(ended.load(Ordering::SeqCst));
         second
     };
     let (first, second) = tokio::join!(first, second);
+
     assert!(first.unwrap() < second.token());
     second.release().await.unwrap();
     assert_eq!(held_by(&client, "x").await, None);
@@ -77,94 +79,106 @@ async fn a_lock_is_given_back_when_the_code_has_ended_and_not_before() {
 /// L18, S8, E9: the holder is told before the server releases the lock, and its code is dropped by
 /// then.
 #[tokio::test]
-async fn a_holder_who_is_cut_off_is_told_in_time_and_then_dropped() {
+async fn partitioned_holder_is_notified_before_its_lock_expires() {
     let cluster = Cluster::single();
     let direct = cluster.client();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let client = quick(&proxy.endpoint);
-    let told = Arc::new(AtomicBool::new(false));
+    let notified = Arc::new(AtomicBool::new(false));
     let dropped = Arc::new(AtomicBool::new(false));
+
     let lock = client.lock("x").ttl(TTL);
     let run = lock.run(|held| {
         let flag = Flag(dropped.clone());
-        let told = told.clone();
+        let notified = notified.clone();
         let direct = direct.clone();
         proxy.set(Mode::BlackHole);
         async move {
             let _flag = flag;
-            let why = held.lost().await;
-            assert!(held.check().is_err() && held.remaining().is_zero(), "{why}");
-            assert_eq!(held_by(&direct, "x").await, Some(held.token()), "nobody else may have it yet");
-            told.store(true, Ordering::SeqCst);
+            let loss = held.lost().await;
+            assert!(held.check().is_err() && held.remaining().is_zero(), "{loss}");
+            assert_eq!(
+                held_by(&direct, "x").await,
+                Some(held.token()),
+                "the server must not have released the lock yet"
+            );
+            notified.store(true, Ordering::SeqCst);
             // This code ignores the loss.
             std::future::pending::<()>().await
         }
     });
     let error = tokio::time::timeout(BOUND, run).await.unwrap().unwrap_err();
+
     assert!(matches!(error, Error::Lost(_)), "{error}");
-    assert!(told.load(Ordering::SeqCst) && dropped.load(Ordering::SeqCst));
+    assert!(notified.load(Ordering::SeqCst) && dropped.load(Ordering::SeqCst));
+
     let next = tokio::time::timeout(BOUND, direct.lock("x").acquire()).await.unwrap().unwrap();
     next.release().await.unwrap();
 }
 
 /// L3, L6: the release is sent again when another client already holds the lock.
 #[tokio::test]
-async fn a_release_whose_answer_was_lost_frees_nothing_of_others() {
+async fn retried_release_does_not_free_the_next_grant() {
     let cluster = Cluster::single();
     let direct = cluster.client();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let first = quick(&proxy.endpoint).lock("x").acquire().await.unwrap();
+
     proxy.set(Mode::LoseReplies);
     let releasing = tokio::spawn(first.release());
     let second = tokio::time::timeout(BOUND, direct.lock("x").acquire()).await.unwrap().unwrap();
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
     releasing.await.unwrap().unwrap();
+
     assert_eq!(held_by(&direct, "x").await, Some(second.token()));
     second.kv().put("k", "v").await.unwrap();
 }
 
 /// L5.
 #[tokio::test]
-async fn who_stops_waiting_leaves_the_queue_and_who_is_cut_off_keeps_the_place() {
+async fn waiter_leaves_queue_on_cancel_but_not_on_reconnect() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let holder = client.lock("x").acquire().await.unwrap();
-    let waiting = || async { client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count };
+    let waiter_count = || async { client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count };
     assert!(client.lock("x").try_acquire().await.unwrap().is_none());
     assert!(client.lock("x").acquire_within(Duration::from_millis(50)).await.unwrap().is_none());
-    let impatient = tokio::spawn({
+
+    let cancelled = tokio::spawn({
         let client = client.clone();
         async move { client.lock("x").acquire().await.map(|_| ()) }
     });
-    until("it waits", || async { waiting().await == 1 }).await;
-    impatient.abort();
-    until("it has left", || async { waiting().await == 0 }).await;
+    until("the waiter is queued", || async { waiter_count().await == 1 }).await;
+    cancelled.abort();
+    until("the queue is empty", || async { waiter_count().await == 0 }).await;
 
     let proxy = Proxy::before(cluster.endpoint()).await;
     let lock = quick(&proxy.endpoint).lock("x").ttl(Duration::from_secs(60));
-    let patient = tokio::spawn(async move { lock.acquire().await });
-    until("it waits", || async { waiting().await == 1 }).await;
-    let place = client.lock("x").inspect().await.unwrap().waiters[0].clone();
+    let reconnecting = tokio::spawn(async move { lock.acquire().await });
+    until("the waiter is queued", || async { waiter_count().await == 1 }).await;
+    let first_waiter = client.lock("x").inspect().await.unwrap().waiters[0].clone();
+
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    let behind = tokio::spawn({
+    let second_waiter = tokio::spawn({
         let client = client.clone();
         async move { client.lock("x").acquire().await }
     });
-    until("another waits behind it", || async { waiting().await == 2 }).await;
-    assert_eq!(client.lock("x").inspect().await.unwrap().waiters[0].owner_id, place.owner_id);
+    until("a second waiter is queued", || async { waiter_count().await == 2 }).await;
+    assert_eq!(client.lock("x").inspect().await.unwrap().waiters[0].owner_id, first_waiter.owner_id);
+
     holder.release().await.unwrap();
-    let patient = tokio::time::timeout(BOUND, patient).await.unwrap().unwrap().unwrap();
-    assert!(!behind.is_finished());
-    patient.release().await.unwrap();
-    behind.await.unwrap().unwrap().release().await.unwrap();
+    let reconnecting = tokio::time::timeout(BOUND, reconnecting).await.unwrap().unwrap().unwrap();
+    assert!(!second_waiter.is_finished());
+    reconnecting.release().await.unwrap();
+    second_waiter.await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Finished work is not reported as failed. A shared session that stays open does not keep locks
 /// and terms that are no longer used.
 #[tokio::test]
-async fn what_cannot_be_given_back_at_once_is_given_back_later() {
+async fn failed_release_is_retried_in_the_background() {
     let cluster = Cluster::single();
     let direct = cluster.client();
     let proxy = Proxy::before(cluster.endpoint()).await;
@@ -185,10 +199,11 @@ async fn what_cannot_be_given_back_at_once_is_given_back_later() {
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
     until("the lock is free", || async { held_by(&direct, "x").await.is_none() }).await;
+
     assert_eq!(candidate.run(|_| async { cut_off() }).await, Ok(()));
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("nobody leads", || async { direct.election("e").leader().await.unwrap().vacant }).await;
+    until("the election is vacant", || async { direct.election("e").leader().await.unwrap().vacant }).await;
 
     // The release is cancelled before a member has answered.
     let locked = lock.acquire().await.unwrap();
@@ -210,44 +225,49 @@ async fn what_cannot_be_given_back_at_once_is_given_back_later() {
 }
 
 #[tokio::test]
-async fn a_process_that_lost_its_id_is_told_when_it_updates_its_registration() {
+async fn registration_update_fails_after_a_takeover() {
     let cluster = Cluster::single();
     let registry = cluster.client().registry();
     let first = registry.instance("web", "w1").register().await.unwrap();
     first.update(|registration| registration.version = "2".into()).await.unwrap();
+
     // The incarnation is the time in milliseconds, so this one is later.
     let second = registry.instance("web", "w1").takeover().register().await.unwrap();
     let error = first.update(|registration| registration.version = "3".into()).await.unwrap_err();
+
     assert!(error.to_string().contains("another process"), "{error}");
     second.deregister().await.unwrap();
 }
 
 #[tokio::test]
-async fn whose_lock_is_broken_is_told_by_whom_and_why() {
+async fn broken_lock_reports_operator_and_reason() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let locked = client.lock("x").acquire().await.unwrap();
+
     let name = "x".to_owned();
     let token = locked.token();
     let reason = "the host is dead".to_owned();
     let by = "an operator".to_owned();
     let request = BreakLockRequest { name, token, reason, by, ..BreakLockRequest::default() };
     assert!(client.operate().break_lock(request).await.unwrap().broken);
-    let why = tokio::time::timeout(BOUND, locked.lost()).await.unwrap().to_string();
-    assert!(why.contains("an operator") && why.contains("the host is dead"), "{why}");
+
+    let loss = tokio::time::timeout(BOUND, locked.lost()).await.unwrap().to_string();
+    assert!(loss.contains("an operator") && loss.contains("the host is dead"), "{loss}");
     let error = locked.kv().put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Stale(_)), "{error}");
 }
 
 /// E3, E4: the observer receives every term once and in order, and every vacancy.
 #[tokio::test]
-async fn an_observer_misses_nothing_while_it_is_cut_off() {
+async fn observer_misses_no_events_across_disconnections() {
     let cluster = Cluster::single();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let election = cluster.client().election("e");
     let mut observer = quick(&proxy.endpoint).election("e").observe();
     let mut next = async || tokio::time::timeout(BOUND, observer.next()).await.unwrap().unwrap();
     assert!(matches!(next().await, ElectionNews::Vacant(_)));
+
     for (round, mode) in [Mode::Pass, Mode::Cut, Mode::BlackHole].into_iter().enumerate() {
         proxy.set(mode);
         for id in ["a", "b"] {
@@ -255,6 +275,7 @@ async fn an_observer_misses_nothing_while_it_is_cut_off() {
         }
         proxy.set(if mode == Mode::Pass { Mode::Pass } else { Mode::Cut });
         proxy.set(Mode::Pass);
+
         for number in 1..=2 {
             let epoch = 2 * round as i64 + number;
             let ElectionNews::Started(started) = next().await else { panic!("no start of {epoch}") };
@@ -268,38 +289,42 @@ async fn an_observer_misses_nothing_while_it_is_cut_off() {
 /// R4, R7: the resolver keeps the last known instances, and an instance that the registry has lost
 /// registers again.
 #[tokio::test]
-async fn instances_are_known_through_cuts_and_registered_again_when_forgotten() {
+async fn resolver_and_registration_survive_a_partition() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let mut resolver = quick(&proxy.endpoint).registry().resolve("web").await.unwrap();
     assert!(resolver.instances().is_empty() && resolver.pick().is_none());
+
     let instance = quick(&proxy.endpoint).registry().instance("web", "w1").endpoint("http", "127.0.0.1", 80);
     let registered = instance.ttl(TTL).register().await.unwrap();
     tokio::time::timeout(BOUND, resolver.changed()).await.unwrap().unwrap();
     assert_eq!(resolver.pick().unwrap().registration().id, "w1");
+
     registered.update(|registration| registration.version = "2".into()).await.unwrap();
     tokio::time::timeout(BOUND, resolver.changed()).await.unwrap().unwrap();
 
     proxy.set(Mode::BlackHole);
     let lost = || async {
-        let found = client.operate().lookup(Default::default()).await.unwrap();
-        !found.instances.first().is_some_and(|instance| instance.routable)
+        let response = client.operate().lookup(Default::default()).await.unwrap();
+        !response.instances.first().is_some_and(|instance| instance.routable)
     };
-    until("the registry takes it for lost", lost).await;
-    assert_eq!(resolver.instances().len(), 1, "who cannot ask goes by what was known last");
+    until("the instance is not routable", lost).await;
+    assert_eq!(resolver.instances().len(), 1, "the resolver must keep the last known instances");
+
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("it is back", || async { !lost().await }).await;
-    let found = client.operate().lookup(Default::default()).await.unwrap();
-    assert_eq!(found.instances[0].registration.as_ref().unwrap().version, "2");
+    until("the instance is routable again", || async { !lost().await }).await;
+    let response = client.operate().lookup(Default::default()).await.unwrap();
+    assert_eq!(response.instances[0].registration.as_ref().unwrap().version, "2");
+
     registered.deregister().await.unwrap();
-    until("the resolver knows", || async { resolver.instances().is_empty() }).await;
+    until("the resolver has no instances", || async { resolver.instances().is_empty() }).await;
 }
 
 /// Two shared holders cannot both become exclusive.
 #[tokio::test]
-async fn a_shared_grant_becomes_exclusive_only_alone() {
+async fn upgrade_succeeds_only_for_the_sole_holder() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let mut first = client.lock("x").shared().acquire().await.unwrap();
@@ -318,7 +343,7 @@ async fn a_shared_grant_becomes_exclusive_only_alone() {
     let token = first.token();
     first.downgrade().await.unwrap();
     assert_eq!(first.token(), token);
-    let third = client.lock("x").shared().try_acquire().await.unwrap().expect("it is shared again");
+    let third = client.lock("x").shared().try_acquire().await.unwrap().expect("the lock is shared again");
     first.kv().put("k", "with another").await.unwrap();
     third.release().await.unwrap();
     first.release().await.unwrap();
@@ -332,9 +357,9 @@ async fn drained_instance_is_drained_again_after_its_record_was_lost() {
     registered.drain(BOUND).await.unwrap();
 
     cluster.wipe(0);
-    until("it is registered and drained", || async {
-        let found = client.operate().lookup(Default::default()).await.unwrap_or_default();
-        found.instances.first().is_some_and(|instance| instance.drain.is_some())
+    until("the instance is registered and drained", || async {
+        let response = client.operate().lookup(Default::default()).await.unwrap_or_default();
+        response.instances.first().is_some_and(|instance| instance.drain.is_some())
     })
     .await;
 }
@@ -348,7 +373,7 @@ async fn candidate_keeps_running_through_a_full_quota() {
         let channel = Channel::from_shared(format!("http://{}", cluster.endpoint())).unwrap().connect_lazy();
         MaintenanceClient::new(channel).alarm(request).await.unwrap();
     };
-    let led = tokio::sync::Notify::new();
+    let elected = tokio::sync::Notify::new();
     let candidate = client.election("e").candidate("a");
 
     alarm(AlarmAction::Activate).await;
@@ -359,6 +384,6 @@ async fn candidate_keeps_running_through_a_full_quota() {
         }
         alarm(AlarmAction::Deactivate).await;
     };
-    let run = candidate.run_until(led.notified(), |_| async { led.notify_one() });
+    let run = candidate.run_until(elected.notified(), |_| async { elected.notify_one() });
     tokio::join!(fixture::bounded(run), free_space).0.unwrap();
 }

@@ -31,6 +31,7 @@ async fn keys_are_written_read_and_removed() {
 
     assert_eq!(kv.delete("jobs/").prefix().await.unwrap(), 2);
     assert_eq!(kv.delete("jobs/1").await.unwrap(), 0);
+
     let compacted = found.revision;
     kv.compact(compacted).await.unwrap();
     kv.compact(compacted).await.unwrap();
@@ -39,23 +40,27 @@ async fn keys_are_written_read_and_removed() {
 }
 
 #[tokio::test]
-async fn of_two_that_want_the_same_one_gets_it() {
+async fn only_one_of_two_competing_transactions_succeeds() {
     let cluster = Cluster::single();
     let kv = cluster.client().kv();
-    let take = |who: &'static str| {
+    let claim = |name: &'static str| {
         let kv = kv.clone();
         async move {
-            let txn =
-                kv.txn().when(when::absent("leader")).then(kv.put("leader", who)).otherwise(kv.get("leader"));
+            let txn = kv
+                .txn()
+                .when(when::absent("leader"))
+                .then(kv.put("leader", name))
+                .otherwise(kv.get("leader"));
             txn.commit().await.unwrap().succeeded
         }
     };
-    let (one, other) = tokio::join!(take("one"), take("other"));
-    assert!(one != other);
+
+    let (first, second) = tokio::join!(claim("one"), claim("other"));
+    assert!(first != second);
 }
 
 #[tokio::test]
-async fn under_a_guard_nothing_is_written_once_the_grant_has_ended() {
+async fn guarded_writes_fail_after_the_grant_ends() {
     let cluster = Cluster::single();
     let kv = cluster.client().kv();
     let token = kv.put("holder", "me").await.unwrap();
@@ -63,9 +68,9 @@ async fn under_a_guard_nothing_is_written_once_the_grant_has_ended() {
     let guarded = kv.with_guard(&Guard { token, compare, text: String::new() });
 
     guarded.put("account", "1").await.unwrap();
-    let read =
+    let outcome =
         guarded.txn().when(when::absent("account")).then(kv.put("account", "2")).commit().await.unwrap();
-    assert!(!read.succeeded, "a compare of one's own that fails is no failed guard");
+    assert!(!outcome.succeeded, "a failed compare must not be reported as a stale guard");
 
     // A new grant is not covered by the old guard, even if the holder is the same.
     kv.delete("holder").await.unwrap();
@@ -81,7 +86,7 @@ async fn under_a_guard_nothing_is_written_once_the_grant_has_ended() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_behind_the_last_revision_through_cuts_and_black_holes() {
+async fn watch_resumes_without_gaps_after_network_faults() {
     let cluster = Cluster::single();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let options = Options {
@@ -92,6 +97,7 @@ async fn a_watch_goes_on_behind_the_last_revision_through_cuts_and_black_holes()
     let client = Client::with_options(&proxy.endpoint, options).unwrap();
     let kv = cluster.client().kv();
     let mut watch = client.watch("n/").prefix().await.unwrap();
+
     let mut first = None;
     for (round, mode) in
         [Mode::Pass, Mode::Cut, Mode::BlackHole, Mode::Cut, Mode::LoseReplies].into_iter().enumerate()
@@ -104,9 +110,10 @@ async fn a_watch_goes_on_behind_the_last_revision_through_cuts_and_black_holes()
         if mode != Mode::Pass {
             proxy.set(Mode::Pass);
         }
+
         for number in 0..10 {
             let change = tokio::time::timeout(fixture::BOUND, watch.next()).await.unwrap().unwrap();
-            let [event] = &change.events[..] else { panic!("one key a revision: {change:?}") };
+            let [event] = &change.events[..] else { panic!("expected one event per revision: {change:?}") };
             assert_eq!(event.kv.as_ref().unwrap().value, number.to_string());
             let expected = *first.get_or_insert(change.revision) + 20 * round as i64 + 2 * number;
             assert_eq!(change.revision, expected);
@@ -115,7 +122,7 @@ async fn a_watch_goes_on_behind_the_last_revision_through_cuts_and_black_holes()
 }
 
 #[tokio::test]
-async fn a_watch_tells_whole_revisions_and_from_the_past() {
+async fn watch_replays_past_revisions_unsplit() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let kv = client.kv();
@@ -126,8 +133,8 @@ async fn a_watch_tells_whole_revisions_and_from_the_past() {
     kv.delete("a/1").await.unwrap();
 
     let mut watch = client.watch("a/").prefix().from(start).with_previous().await.unwrap();
-    let shapes = [(start, 1), (start + 1, 3), (start + 2, 1)];
-    for (revision, events) in shapes {
+    let expected = [(start, 1), (start + 1, 3), (start + 2, 1)];
+    for (revision, events) in expected {
         let change = watch.next().await.unwrap();
         assert_eq!((change.revision, change.events.len()), (revision, events));
         if revision == start + 2 {
@@ -138,7 +145,7 @@ async fn a_watch_tells_whole_revisions_and_from_the_past() {
 }
 
 #[tokio::test]
-async fn a_watch_says_that_what_it_needs_was_compacted_and_goes_on_saying_so() {
+async fn compacted_watch_keeps_returning_the_error() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let mut last = 0;
@@ -146,6 +153,7 @@ async fn a_watch_says_that_what_it_needs_was_compacted_and_goes_on_saying_so() {
         last = client.kv().put("k", number.to_string()).await.unwrap();
     }
     client.kv().compact(last).await.unwrap();
+
     let mut watch = client.watch("k").from(2).await.unwrap();
     for _ in 0..2 {
         assert_eq!(watch.next().await.unwrap_err(), Error::Compacted { at: last });

@@ -23,7 +23,7 @@ fn request(session: i64, id: &str) -> LockRequest {
 }
 
 #[tokio::test]
-async fn a_connection_is_a_store_as_recipes_want_it() {
+async fn remote_conforms_to_the_store_contract() {
     let cluster = Cluster::of(3);
     let client = cluster.client();
     let compact = async |revision| client.kv().compact(revision).await.unwrap();
@@ -31,46 +31,55 @@ async fn a_connection_is_a_store_as_recipes_want_it() {
 }
 
 #[tokio::test]
-async fn a_lock_is_handed_over_in_the_revision_of_its_release() {
+async fn lock_is_handed_over_in_the_revision_of_its_release() {
     let cluster = Cluster::single();
-    let one = Remote::new(cluster.client());
-    let other = Remote::new(cluster.client());
-    one.grant(1, 600).await.unwrap();
-    other.grant(2, 600).await.unwrap();
-    let Acquired::Granted { grants, .. } = lock::acquire(&one, &root(), request(1, "a"), true).await.unwrap()
+    let first = Remote::new(cluster.client());
+    let second = Remote::new(cluster.client());
+    first.grant(1, 600).await.unwrap();
+    second.grant(2, 600).await.unwrap();
+
+    let Acquired::Granted { grants, .. } =
+        lock::acquire(&first, &root(), request(1, "a"), true).await.unwrap()
     else {
-        panic!("nobody else wants it")
+        panic!("expected a grant")
     };
-    let Acquired::Queued(place) = lock::acquire(&other, &root(), request(2, "b"), true).await.unwrap() else {
-        panic!("it is held")
+    let Acquired::Queued(waiter) = lock::acquire(&second, &root(), request(2, "b"), true).await.unwrap()
+    else {
+        panic!("expected to be queued")
     };
+
     let root = root();
-    let waiting = tokio::time::timeout(BOUND, lock::wait(&other, &root, &place));
-    let releasing = lock::release(&one, &root, "x", grants[0].token, None, 0);
+    let waiting = tokio::time::timeout(BOUND, lock::wait(&second, &root, &waiter));
+    let releasing = lock::release(&first, &root, "x", grants[0].token, None, 0);
     let (waited, released) = tokio::join!(waiting, releasing);
-    let Waited::Granted { grants: next, .. } = waited.unwrap().unwrap() else { panic!("it was released") };
-    assert_eq!(released.unwrap(), Some(next[0].token), "A out and B in are one revision");
-    let again = lock::release(&one, &root, "x", grants[0].token, None, 0).await.unwrap();
-    assert_eq!(again, None, "that grant has ended");
+
+    let Waited::Granted { grants: next, .. } = waited.unwrap().unwrap() else { panic!("expected a grant") };
+    assert_eq!(released.unwrap(), Some(next[0].token), "release and grant must share a revision");
+
+    let repeated = lock::release(&first, &root, "x", grants[0].token, None, 0).await.unwrap();
+    assert_eq!(repeated, None, "that grant has ended");
 }
 
 #[tokio::test]
-async fn a_session_that_ends_makes_way() {
+async fn ended_session_frees_the_lock_for_the_next_waiter() {
     let cluster = Cluster::single();
     let remote = Remote::new(cluster.client());
     for session in [1, 2] {
         remote.grant(session, 600).await.unwrap();
     }
+
     lock::acquire(&remote, &root(), request(1, "a"), true).await.unwrap();
-    let Acquired::Queued(place) = lock::acquire(&remote, &root(), request(2, "b"), true).await.unwrap()
+    let Acquired::Queued(waiter) = lock::acquire(&remote, &root(), request(2, "b"), true).await.unwrap()
     else {
-        panic!("it is held")
+        panic!("expected to be queued")
     };
+
     assert!(remote.revoke(1).await.unwrap());
     // The first client that notices the end of the session grants the lock to the next waiter. No
     // other client runs here, so the test does it.
     lock::reconcile(&remote, &root(), "x", 0).await.unwrap();
+
     let root = root();
-    let waited = tokio::time::timeout(BOUND, lock::wait(&remote, &root, &place)).await.unwrap().unwrap();
+    let waited = tokio::time::timeout(BOUND, lock::wait(&remote, &root, &waiter)).await.unwrap().unwrap();
     assert!(matches!(waited, Waited::Granted { .. }), "{waited:?}");
 }

@@ -12,11 +12,12 @@ use crate::fixture::{BOUND, Cluster, until};
 const TTL: Duration = Duration::from_secs(5);
 
 #[tokio::test]
-async fn it_is_renewed_while_a_handle_lives_and_not_a_moment_longer() {
+async fn session_is_renewed_only_while_a_handle_exists() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let session = client.session(TTL).await.unwrap();
-    client.kv().put("with it", "").lease(session.id()).await.unwrap();
+    client.kv().put("leased", "").lease(session.id()).await.unwrap();
+
     // Four renewals take longer than the TTL, so the session would expire without them.
     let other_handle = session.clone();
     drop(session);
@@ -24,28 +25,31 @@ async fn it_is_renewed_while_a_handle_lives_and_not_a_moment_longer() {
         renewed(&other_handle, TTL).await;
     }
     assert!(!other_handle.remaining().is_zero());
-    assert!(client.kv().get("with it").await.unwrap().first().is_some());
+    assert!(client.kv().get("leased").await.unwrap().first().is_some());
 
     let id = other_handle.id();
     drop(other_handle);
-    until("the lease runs out", || async { client.leases().time_to_live(id).await.unwrap().is_none() }).await;
-    assert!(client.kv().get("with it").await.unwrap().first().is_none());
+    until("the lease expires", || async { client.leases().time_to_live(id).await.unwrap().is_none() }).await;
+    assert!(client.kv().get("leased").await.unwrap().first().is_none());
 }
 
 #[tokio::test]
-async fn it_is_lost_here_before_it_is_let_go_there() {
+async fn session_is_lost_on_the_client_before_it_expires() {
     let cluster = Cluster::single();
     let direct = cluster.client();
     for mode in [Mode::BlackHole, Mode::Cut] {
         let proxy = Proxy::before(cluster.endpoint()).await;
         let session = Client::connect(&proxy.endpoint).unwrap().session(TTL).await.unwrap();
+
         proxy.set(mode);
         let loss = tokio::time::timeout(BOUND, session.lost()).await.unwrap();
         assert_eq!(loss, Loss::NotRenewed);
         assert!(session.check().is_err() && session.remaining().is_zero());
+
         // The server never ends a lease before its TTL has passed, so the lease still exists.
-        let left = direct.leases().time_to_live(session.id()).await.unwrap();
-        assert!(left.is_some(), "the server let go first ({mode:?})");
+        let ttl = direct.leases().time_to_live(session.id()).await.unwrap();
+        assert!(ttl.is_some(), "the lease expired before the session was lost ({mode:?})");
+
         // A lost session stays lost, even if the network recovers.
         proxy.set(Mode::Pass);
         assert_eq!(session.state(), State::Lost(Loss::NotRenewed));
@@ -53,46 +57,52 @@ async fn it_is_lost_here_before_it_is_let_go_there() {
 }
 
 #[tokio::test]
-async fn doubt_passes_when_members_answer_again() {
+async fn doubtful_session_recovers_after_reconnecting() {
     let cluster = Cluster::single();
     let proxy = Proxy::before(cluster.endpoint()).await;
     let session = Client::connect(&proxy.endpoint).unwrap().session(TTL * 4).await.unwrap();
+
     proxy.set(Mode::Cut);
-    until("it is in doubt", || async { session.state() == State::Doubtful }).await;
+    until("the session is doubtful", || async { session.state() == State::Doubtful }).await;
     assert!(session.check().is_ok());
+
     proxy.set(Mode::Pass);
-    until("it is held again", || async { session.state() == State::Held }).await;
+    until("the session is held again", || async { session.state() == State::Held }).await;
 }
 
 #[tokio::test]
-async fn what_the_server_ended_is_known_at_the_next_renewal() {
+async fn revoked_session_is_lost_at_the_next_renewal() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let session = client.session(TTL).await.unwrap();
+
     client.leases().revoke(session.id()).await.unwrap();
     assert_eq!(tokio::time::timeout(BOUND, session.lost()).await.unwrap(), Loss::Ended);
     assert!(matches!(session.check(), Err(Error::Lost(_))));
 }
 
 #[tokio::test]
-async fn closed_it_is_gone_at_once_on_both_sides() {
+async fn close_ends_the_session_on_client_and_server() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let session = client.session(Duration::from_secs(600)).await.unwrap();
-    let told = session.clone();
+    let observer = session.clone();
     let other_handle = session.clone();
+
     session.close().await.unwrap();
-    assert_eq!(told.lost().await, Loss::Closed);
+
+    assert_eq!(observer.lost().await, Loss::Closed);
     assert_eq!(other_handle.state(), State::Lost(Loss::Closed));
-    assert_eq!(client.leases().time_to_live(told.id()).await.unwrap(), None);
+    assert_eq!(client.leases().time_to_live(observer.id()).await.unwrap(), None);
 }
 
 #[tokio::test]
-async fn it_outlives_the_member_it_spoke_to() {
+async fn session_survives_the_loss_of_a_member() {
     let mut cluster = Cluster::of(3);
     let client = cluster.client();
     let ttl = Duration::from_secs(15);
     let session = client.session(ttl).await.unwrap();
+
     cluster.kill(1);
     renewed(&session, ttl).await;
     assert!(session.check().is_ok());
@@ -102,5 +112,5 @@ async fn it_outlives_the_member_it_spoke_to() {
 /// far below two thirds.
 async fn renewed(session: &Session, ttl: Duration) {
     until("a renewal is near", || async { session.remaining_at_server() < ttl.mul_f64(0.8) }).await;
-    until("it is renewed", || async { session.remaining_at_server() > ttl.mul_f64(0.9) }).await;
+    until("the session is renewed", || async { session.remaining_at_server() > ttl.mul_f64(0.9) }).await;
 }
