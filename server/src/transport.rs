@@ -56,7 +56,7 @@ use tonic::transport::server::Connected;
 use crate::budget::Client;
 pub use accept::AcceptFailures;
 pub use admission::Admission;
-pub use connection::{Caller, ConnectionInfo, RequestOrigin};
+pub use connection::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 pub use deadline::DeadlineLayer;
 pub use limits::HttpLimits;
 use requests::Requests;
@@ -69,7 +69,7 @@ use turns::{Remote, in_turns};
 /// Number of connections that are accepted before other tasks run.
 const ACCEPTS_PER_TURN: u64 = 32;
 
-/// A service that answers every request, if only with an error status.
+/// A service that responds to every request, if only with an error status.
 pub trait Answers<B>:
     Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
     + Clone
@@ -88,7 +88,7 @@ impl<S, B> Answers<B> for S where
 {
 }
 
-/// Serves every connection in a task of its own, on one of `threads`, until `stopping` is ready.
+/// Serves every connection in a task of its own, on one of `threads`, until `shutdown` is ready.
 /// Then it accepts no more, lets the open connections finish their requests, and returns when all
 /// have closed. Dropping the future also makes the connections finish, but without waiting for them.
 ///
@@ -98,7 +98,7 @@ pub async fn serve<O, C, S, B>(
     threads: Arc<ServingThreads>,
     service: S,
     limits: HttpLimits,
-    stopping: impl Future<Output = ()> + Send,
+    shutdown: impl Future<Output = ()> + Send,
 ) where
     O: FnOnce() -> io::Result<C> + Send + 'static,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
@@ -110,7 +110,7 @@ pub async fn serve<O, C, S, B>(
         // The listener is dropped as soon as no more connections are accepted, so that clients do
         // not wait in its queue.
         let mut incoming = pin!(incoming);
-        let mut stopping = pin!(stopping);
+        let mut shutdown = pin!(shutdown);
         for accepted in 1_u64.. {
             if accepted.is_multiple_of(ACCEPTS_PER_TURN) {
                 tokio::task::yield_now().await;
@@ -118,10 +118,11 @@ pub async fn serve<O, C, S, B>(
 
             let open = tokio::select! {
                 biased;
-                () = &mut stopping => break,
+                () = &mut shutdown => break,
                 open = incoming.next() => open,
             };
             let Some(open) = open else { break };
+
             let service = service.clone();
             let limits = limits.clone();
             let closing = closing.clone();
@@ -134,6 +135,7 @@ pub async fn serve<O, C, S, B>(
             });
         }
     }
+
     drop(closing);
     close.send_replace(());
     close.closed().await;
@@ -160,7 +162,7 @@ async fn serve_connection<C, S, B>(
 {
     let peer = connection.connect_info();
     let client = Client::current();
-    let answer = service_fn(move |request: Request<Incoming>| {
+    let handler = service_fn(move |request: Request<Incoming>| {
         if request.version() == Version::HTTP_2 {
             client.set_multiplexed();
         }
@@ -169,18 +171,19 @@ async fn serve_connection<C, S, B>(
         let mut request = request.map(|body| Body::new(Paced::new(body)));
         request.extensions_mut().insert(peer.clone());
         async move {
-            poll_fn(|task| service.poll_ready(task)).await?;
+            poll_fn(|context| service.poll_ready(context)).await?;
             service.call(request).await.map(|response| response.map(Paced::new))
         }
     });
+
     let connection = TokioIo::new(Paced::new(connection));
     let requests = Requests::default();
     let builder = limits.builder(requests.clone());
     if limits.http1 {
-        let connection = builder.serve_connection_with_upgrades(connection, answer);
+        let connection = builder.serve_connection_with_upgrades(connection, handler);
         requests.drive(finish(connection, |connection| connection.graceful_shutdown(), closing)).await;
     } else {
-        let connection = builder.serve_connection(connection, answer);
+        let connection = builder.serve_connection(connection, handler);
         requests.drive(finish(connection, |connection| connection.graceful_shutdown(), closing)).await;
     }
 }

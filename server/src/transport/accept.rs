@@ -16,9 +16,9 @@ pub struct AcceptFailures {
 }
 
 impl AcceptFailures {
-    /// `whose` names the kind of connection in warnings: "a client's".
-    pub fn new(whose: &'static str) -> AcceptFailures {
-        AcceptFailures { whose, count: 0 }
+    /// `peer_kind` names the kind of connection in warnings: "a client's".
+    pub fn new(peer_kind: &'static str) -> AcceptFailures {
+        AcceptFailures { whose: peer_kind, count: 0 }
     }
 
     /// Waits until another attempt makes sense. New connections stay in the kernel's queue
@@ -28,12 +28,14 @@ impl AcceptFailures {
         if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) {
             return;
         }
+
         if self.count.is_multiple_of(FAILURES_PER_WARNING) {
             tracing::warn!(
                 "cannot accept {} connection: {error}; raise the limit of open files (ulimit -n)",
                 self.whose
             );
         }
+
         self.count = self.count.wrapping_add(1);
         tokio::time::sleep(PAUSE).await;
     }

@@ -34,15 +34,16 @@ impl Admission {
         if descriptor < first_reserved {
             return true;
         }
+
         self.traffic.count_refused();
-        if self.warned.is_none_or(|warned| warned.read() >= WARNING_INTERVAL) {
+        if self.warned.is_none_or(|last_warning| last_warning.read() >= WARNING_INTERVAL) {
             self.warned = Some(Stopwatch::start());
             tracing::warn!(
                 open = first_reserved,
                 limit,
                 refused = self.traffic.refused(),
-                "clients are turned away until others leave: this process may have {limit} files and connections open, and the \
-                 rest is kept for data and members; raise the limit (LimitNOFILE in a systemd unit, ulimit -Hn in a shell)"
+                "refusing client connections: the open file limit of {limit} is nearly reached, and the rest is \
+                 reserved for storage and peers; raise the limit (LimitNOFILE in a systemd unit, ulimit -Hn in a shell)"
             );
         }
         false

@@ -8,7 +8,7 @@
 //! If the authority is valid, as for almost every client, it switches itself off and costs one
 //! comparison per read. Otherwise it rewrites that client's header blocks for the lifetime of the
 //! connection. Anything that it does not understand is passed on unchanged for the library to
-//! judge.
+//! handle.
 
 mod hpack;
 
@@ -35,9 +35,10 @@ impl<S> AuthorityFix<S> {
     }
 
     fn hand_out(&mut self, buffer: &mut ReadBuf<'_>) {
-        let some = buffer.remaining().min(self.ready.len() - self.taken);
-        buffer.put_slice(&self.ready[self.taken..self.taken + some]);
-        self.taken += some;
+        let count = buffer.remaining().min(self.ready.len() - self.taken);
+        buffer.put_slice(&self.ready[self.taken..self.taken + count]);
+        self.taken += count;
+
         if self.taken == self.ready.len() {
             self.taken = 0;
             match self.mender {
@@ -51,7 +52,7 @@ impl<S> AuthorityFix<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFix<S> {
     fn poll_read(
         self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
@@ -60,17 +61,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFix<S> {
                 this.hand_out(buffer);
                 return Poll::Ready(Ok(()));
             }
-            let Some(mender) = &mut this.mender else {
-                return Pin::new(&mut this.connection).poll_read(task, buffer);
+            let Some(rewriter) = &mut this.mender else {
+                return Pin::new(&mut this.connection).poll_read(context, buffer);
             };
+
             let mut bytes = [0; READ_BYTES];
             let mut read = ReadBuf::new(&mut bytes);
-            std::task::ready!(Pin::new(&mut this.connection).poll_read(task, &mut read))?;
+            std::task::ready!(Pin::new(&mut this.connection).poll_read(context, &mut read))?;
+
             let done = if read.filled().is_empty() {
-                mender.give_up(&mut this.ready);
+                rewriter.give_up(&mut this.ready);
                 true
             } else {
-                mender.pass(read.filled(), &mut this.ready)
+                rewriter.pass(read.filled(), &mut this.ready)
             };
             if done {
                 this.mender = None;
@@ -80,28 +83,28 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFix<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityFix<S> {
-    fn poll_write(self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().connection).poll_write(task, bytes)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().connection).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
         self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().connection).poll_write_vectored(task, slices)
+        Pin::new(&mut self.get_mut().connection).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
         self.connection.is_write_vectored()
     }
 
-    fn poll_flush(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().connection).poll_flush(task)
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().connection).poll_flush(context)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().connection).poll_shutdown(task)
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().connection).poll_shutdown(context)
     }
 }
 
@@ -168,16 +171,17 @@ impl HeaderRewriter {
     fn pass(&mut self, mut input: &[u8], out: &mut Vec<u8>) -> bool {
         while !input.is_empty() {
             let step = match self.place {
-                Place::Preface => self.preface(input, out),
+                Place::Preface => self.read_preface(input, out),
                 Place::Head => self.head(input, out),
-                Place::Passing(left) => self.passing(left, input, out),
-                Place::Block(length) => self.block(length, input, out),
+                Place::Passing(remaining) => self.passing(remaining, input, out),
+                Place::Block(length) => self.read_header_payload(length, input, out),
             };
+
             match step {
-                Step::Took(took) => input = &input[took..],
-                Step::Done(took) => {
+                Step::Took(consumed) => input = &input[consumed..],
+                Step::Done(consumed) => {
                     self.give_up(out);
-                    out.extend_from_slice(&input[took..]);
+                    out.extend_from_slice(&input[consumed..]);
                     return true;
                 }
             }
@@ -190,86 +194,90 @@ impl HeaderRewriter {
         out.append(&mut self.held);
     }
 
-    fn preface(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
+    fn read_preface(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
         let rest = &PREFACE[self.preface..];
-        let took = rest.len().min(input.len());
-        if input[..took] != rest[..took] {
-            // Not HTTP/2 as we know it.
+        let consumed = rest.len().min(input.len());
+        if input[..consumed] != rest[..consumed] {
+            // The client does not speak HTTP/2.
             return Step::Done(0);
         }
-        out.extend_from_slice(&input[..took]);
-        self.preface += took;
+
+        out.extend_from_slice(&input[..consumed]);
+        self.preface += consumed;
         if self.preface == PREFACE.len() {
             self.place = Place::Head;
         }
-        Step::Took(took)
+        Step::Took(consumed)
     }
 
-    fn passing(&mut self, left: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let took = left.min(input.len());
-        out.extend_from_slice(&input[..took]);
-        self.place = if took == left { Place::Head } else { Place::Passing(left - took) };
-        Step::Took(took)
+    fn passing(&mut self, remaining: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
+        let consumed = remaining.min(input.len());
+        out.extend_from_slice(&input[..consumed]);
+        self.place = if consumed == remaining { Place::Head } else { Place::Passing(remaining - consumed) };
+        Step::Took(consumed)
     }
 
     /// Reads a frame's header.
     fn head(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let took = (self.frame + FRAME_HEAD - self.held.len()).min(input.len());
-        self.held.extend_from_slice(&input[..took]);
+        let consumed = (self.frame + FRAME_HEAD - self.held.len()).min(input.len());
+        self.held.extend_from_slice(&input[..consumed]);
         let &[high, middle, low, kind, _, _, _, _, _] = &self.held[self.frame..] else {
-            return Step::Took(took);
+            return Step::Took(consumed);
         };
+
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         let expected = if self.frame == 0 { HEADERS } else { CONTINUATION };
         if kind == expected {
             if self.held.len() + length > BLOCK_BYTES_MAX {
-                return Step::Done(took);
+                return Step::Done(consumed);
             }
             self.place = Place::Block(length);
             // An empty frame has no more input to wait for.
-            if length == 0 { self.block_frame(took, out) } else { Step::Took(took) }
+            if length == 0 { self.block_frame(consumed, out) } else { Step::Took(consumed) }
         } else if self.frame == 0 {
             out.append(&mut self.held);
             self.place = if length == 0 { Place::Head } else { Place::Passing(length) };
-            Step::Took(took)
+            Step::Took(consumed)
         } else {
             // No other frame may occur between the frames of a block.
-            Step::Done(took)
+            Step::Done(consumed)
         }
     }
 
-    fn block(&mut self, length: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let whole = self.frame + FRAME_HEAD + length;
-        let took = (whole - self.held.len()).min(input.len());
-        self.held.extend_from_slice(&input[..took]);
-        if self.held.len() == whole { self.block_frame(took, out) } else { Step::Took(took) }
+    fn read_header_payload(&mut self, length: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
+        let frame_end = self.frame + FRAME_HEAD + length;
+        let consumed = (frame_end - self.held.len()).min(input.len());
+        self.held.extend_from_slice(&input[..consumed]);
+        if self.held.len() == frame_end { self.block_frame(consumed, out) } else { Step::Took(consumed) }
     }
 
-    /// Handles a complete frame of a header block, of which `took` bytes are from this input.
-    fn block_frame(&mut self, took: usize, out: &mut Vec<u8>) -> Step {
+    /// Handles a complete frame of a header block, of which `consumed` bytes are from this input.
+    fn block_frame(&mut self, consumed: usize, out: &mut Vec<u8>) -> Step {
         let frame = &self.held[self.frame..];
-        let Some(fragment) = fragment(frame) else { return Step::Done(took) };
+        let Some(fragment) = fragment(frame) else { return Step::Done(consumed) };
         self.block.extend_from_slice(fragment);
-        let last = frame[4] & END_HEADERS != 0;
+
+        let is_last = frame[4] & END_HEADERS != 0;
         self.place = Place::Head;
-        if !last {
+        if !is_last {
             self.frame = self.held.len();
-            return Step::Took(took);
+            return Step::Took(consumed);
         }
+
         self.frame = 0;
         let block = std::mem::take(&mut self.block);
         match hpack::fix_authority(&block) {
-            hpack::Verdict::Bad(mended) => {
+            hpack::Verdict::Bad(rewritten) => {
                 self.needed = true;
-                put_block(&self.held, &mended, out);
+                put_block(&self.held, &rewritten, out);
                 self.held.clear();
-                Step::Took(took)
+                Step::Took(consumed)
             }
             hpack::Verdict::Sound if self.needed => {
                 out.append(&mut self.held);
-                Step::Took(took)
+                Step::Took(consumed)
             }
-            hpack::Verdict::Sound | hpack::Verdict::Unclear => Step::Done(took),
+            hpack::Verdict::Sound | hpack::Verdict::Unclear => Step::Done(consumed),
         }
     }
 }
@@ -282,34 +290,41 @@ fn fragment(frame: &[u8]) -> Option<&[u8]> {
     if kind != HEADERS {
         return Some(payload);
     }
+
     let mut padding = 0;
     if flags & PADDED != 0 {
         let (length, rest) = payload.split_first()?;
-        (padding, payload) = (usize::from(*length), rest);
+        padding = usize::from(*length);
+        payload = rest;
     }
     if flags & PRIORITY != 0 {
+        // Skip the stream dependency (4 bytes) and the weight (1 byte).
         payload = payload.get(5..)?;
     }
     payload.get(..payload.len().checked_sub(padding)?)
 }
 
-/// Writes a block in new frames with the original stream id and end flag, taken from `held`.
+/// Writes a block in new frames with the original stream id and end flag, taken from `original`.
 /// Padding and priority are dropped.
-fn put_block(held: &[u8], block: &[u8], out: &mut Vec<u8>) {
-    let stream = &held[5..FRAME_HEAD];
+fn put_block(original: &[u8], block: &[u8], out: &mut Vec<u8>) {
+    let stream = &original[5..FRAME_HEAD];
     let mut kind = HEADERS;
-    let mut flags = held[4] & END_STREAM;
-    let mut pieces = block.chunks(FRAME_BYTES_MAX).peekable();
-    while let Some(piece) = pieces.next() {
-        if pieces.peek().is_none() {
+    let mut flags = original[4] & END_STREAM;
+
+    let mut chunks = block.chunks(FRAME_BYTES_MAX).peekable();
+    while let Some(chunk) = chunks.next() {
+        if chunks.peek().is_none() {
             flags |= END_HEADERS;
         }
+
         // At most 2^14, which fits into three bytes.
-        out.extend_from_slice(&(piece.len() as u32).to_be_bytes()[1..]);
+        out.extend_from_slice(&(chunk.len() as u32).to_be_bytes()[1..]);
         out.extend_from_slice(&[kind, flags]);
         out.extend_from_slice(stream);
-        out.extend_from_slice(piece);
-        (kind, flags) = (CONTINUATION, 0);
+        out.extend_from_slice(chunk);
+
+        kind = CONTINUATION;
+        flags = 0;
     }
 }
 

@@ -1,17 +1,18 @@
 //! The origin of a request: facts about its connection, and its caller.
 
-use std::any::Any;
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tenure_proto::internal::Author;
+use tonic::codegen::http::HeaderValue;
 
 /// The origin of a request, in its extensions.
 #[derive(Clone, Debug, Default)]
 pub struct RequestOrigin {
     pub connection: Arc<ConnectionInfo>,
-    /// Anonymous until the API has recognized the caller.
+    /// Anonymous until the API has authenticated the caller.
     pub caller: Caller,
     /// The response has to name the caller, for the audit log.
     pub is_audited: bool,
@@ -34,11 +35,23 @@ pub struct ConnectionInfo {
     pub address: Option<SocketAddr>,
     /// Set by the handshake.
     common_name: OnceLock<String>,
-    note: Mutex<Option<Note>>,
+    cached_token: Mutex<Option<CachedToken>>,
 }
 
-/// Something that a higher layer remembers about a connection.
-pub type Note = Box<dyn Any + Send + Sync>;
+/// The latest valid token of a connection, which spares later requests its verification.
+pub struct CachedToken {
+    pub token: HeaderValue,
+    pub author: Arc<Author>,
+    /// The token must be verified again from this time on.
+    pub until_ms: u64,
+}
+
+// Omits the token, which is a secret.
+impl fmt::Debug for CachedToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CachedToken").field("author", &self.author).finish_non_exhaustive()
+    }
+}
 
 impl ConnectionInfo {
     pub fn new(address: Option<SocketAddr>) -> ConnectionInfo {
@@ -51,13 +64,16 @@ impl ConnectionInfo {
         self.common_name.get().map(String::as_str)
     }
 
-    /// Reads the note if it has this type. It is locked meanwhile.
-    pub fn read_note<T: 'static, R>(&self, read: impl FnOnce(&T) -> Option<R>) -> Option<R> {
-        self.note.lock().as_ref()?.downcast_ref().and_then(read)
+    /// Returns the author of `token` if that token is cached and the entry has not expired.
+    pub fn cached_author(&self, token: &HeaderValue, now_ms: u64) -> Option<Arc<Author>> {
+        let guard = self.cached_token.lock();
+        let cached = guard.as_ref()?;
+        (cached.token == *token && now_ms < cached.until_ms).then(|| cached.author.clone())
     }
 
-    pub fn set_note(&self, note: Note) {
-        *self.note.lock() = Some(note);
+    /// Replaces the cached token.
+    pub fn cache_token(&self, token: CachedToken) {
+        *self.cached_token.lock() = Some(token);
     }
 
     /// Records the common name once the certificate was verified.

@@ -42,13 +42,13 @@ where
     type Error = Infallible;
     type Future = Answer<S::Future>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Answer<S::Future> {
-        let end = timeout(request.headers()).map(|left| Box::pin(tokio::time::sleep(left)));
-        Answer { answer: self.service.call(request), end }
+        let deadline = timeout(request.headers()).map(|duration| Box::pin(tokio::time::sleep(duration)));
+        Answer { answer: self.service.call(request), end: deadline }
     }
 }
 
@@ -65,12 +65,13 @@ where
 {
     type Output = F::Output;
 
-    fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<F::Output> {
-        if let ready @ Poll::Ready(_) = Pin::new(&mut self.answer).poll(task) {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        if let ready @ Poll::Ready(_) = Pin::new(&mut self.answer).poll(context) {
             return ready;
         }
-        let Some(end) = &mut self.end else { return Poll::Pending };
-        ready!(end.as_mut().poll(task));
+
+        let Some(deadline) = &mut self.end else { return Poll::Pending };
+        ready!(deadline.as_mut().poll(context));
         Poll::Ready(Ok(Status::deadline_exceeded("context deadline exceeded").into_http()))
     }
 }
@@ -83,6 +84,7 @@ fn timeout(headers: &HeaderMap) -> Option<Duration> {
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let amount: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(amount * 3600)),
@@ -108,6 +110,7 @@ mod tests {
             headers.insert("grpc-timeout", text.parse().unwrap());
             timeout(&headers)
         };
+
         assert_eq!(timeout("3H"), Some(Duration::from_secs(10_800)));
         assert_eq!(timeout("2M"), Some(Duration::from_secs(120)));
         assert_eq!(timeout("99999999S"), Some(Duration::from_secs(99_999_999)));
@@ -115,33 +118,40 @@ mod tests {
         assert_eq!(timeout("250m"), Some(Duration::from_millis(250)));
         assert_eq!(timeout("250u"), Some(Duration::from_micros(250)));
         assert_eq!(timeout("250n"), Some(Duration::from_nanos(250)));
-        for wrong in ["", "S", "5", "-5S", "+5S", "123456789S", "5x", "5 S"] {
-            assert_eq!(timeout(wrong), None, "{wrong:?}");
+
+        for invalid in ["", "S", "5", "-5S", "+5S", "123456789S", "5x", "5 S"] {
+            assert_eq!(timeout(invalid), None, "{invalid:?}");
         }
         assert_eq!(super::timeout(&HeaderMap::new()), None);
     }
 
     #[tokio::test]
-    async fn a_call_ends_at_its_deadline() {
+    async fn call_fails_at_its_deadline() {
         #[derive(Clone)]
         struct Never;
+
         impl Service<Request<Body>> for Never {
             type Response = Response<Body>;
             type Error = Infallible;
             type Future = std::future::Pending<Result<Response<Body>, Infallible>>;
+
             fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
                 Poll::Ready(Ok(()))
             }
+
             fn call(&mut self, _: Request<Body>) -> Self::Future {
                 std::future::pending()
             }
         }
+
         let mut request = Request::new(Body::empty());
         request.headers_mut().insert("grpc-timeout", "50m".parse().unwrap());
-        let begun = tokio::time::Instant::now();
-        let answer = DeadlineLayer.layer(Never).call(request).await.unwrap();
-        assert!(begun.elapsed() >= Duration::from_millis(50));
-        let status = Status::from_header_map(answer.headers()).unwrap();
+
+        let started = tokio::time::Instant::now();
+        let response = DeadlineLayer.layer(Never).call(request).await.unwrap();
+
+        assert!(started.elapsed() >= Duration::from_millis(50));
+        let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(
             (status.code(), status.message()),
             (tonic::Code::DeadlineExceeded, "context deadline exceeded")

@@ -71,6 +71,7 @@ impl HttpLimits {
             .keep_alive_interval(self.ping_interval)
             .keep_alive_timeout(self.ping_timeout.unwrap_or(UNBOUNDED));
         builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX);
+
         if self.http1 { builder } else { builder.http2_only() }
     }
 }

@@ -77,8 +77,9 @@ impl Net for Tcp {
             if url.scheme() != Scheme::Https {
                 return Ok(Box::new(connection) as Box<dyn PeerStream>);
             }
+
             let Some(PeerTls { connector, .. }) = tls else {
-                let text = format!("{url} needs TLS: give this member --peer-cert-file and --peer-key-file");
+                let text = format!("{url} needs TLS: set --peer-cert-file and --peer-key-file");
                 return Err(io::Error::new(io::ErrorKind::Unsupported, text));
             };
             Ok(Box::new(connector.connect(url.host(), connection).await?) as Box<dyn PeerStream>)
@@ -110,24 +111,27 @@ pub async fn first_connected<T>(
     attempts: impl IntoIterator<Item = impl Future<Output = io::Result<T>>>,
 ) -> io::Result<T> {
     let mut attempts = attempts.into_iter();
-    let mut under_way = FuturesUnordered::new();
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "there is no address to connect to");
+    let mut in_flight = FuturesUnordered::new();
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "no address to connect to");
+
     loop {
         let next = attempts.next();
         let is_last = next.is_none();
-        under_way.extend(next);
+        in_flight.extend(next);
+
         let outcome = if is_last {
-            under_way.next().await
+            in_flight.next().await
         } else {
-            match tokio::time::timeout(NEXT_ADDRESS, under_way.next()).await {
+            match tokio::time::timeout(NEXT_ADDRESS, in_flight.next()).await {
                 Ok(outcome) => outcome,
                 Err(_) => continue,
             }
         };
+
         match outcome {
             Some(Ok(connection)) => return Ok(connection),
-            Some(Err(error)) => failure = error,
-            None => return Err(failure),
+            Some(Err(error)) => last_error = error,
+            None => return Err(last_error),
         }
     }
 }
@@ -186,6 +190,7 @@ fn bind_tcp(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> 
     socket.set_reuseport(ports_shared)?;
     // Accepted connections inherit this.
     SockRef::from(&socket).set_tcp_keepalive(&probes())?;
+
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
@@ -212,6 +217,7 @@ impl PeerListener for TcpDoor {
         Box::pin(async move {
             let (connection, address) = self.listener.accept().await?;
             connection.set_nodelay(true)?;
+
             Ok(match &self.acceptor {
                 Some(acceptor) => {
                     Box::new(acceptor.accept(connection, Some(canonical(address)), self.schemes))
@@ -249,26 +255,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_does_not_answer_costs_a_moment() {
-        let began = Instant::now();
+    async fn unresponsive_address_delays_the_next_attempt_briefly() {
+        let started = Instant::now();
         let attempts = [Either::Left(pending()), Either::Left(pending()), Either::Right(ready(Ok(3)))];
         assert_eq!(first_connected(attempts).await.ok(), Some(3));
-        assert_eq!(began.elapsed(), 2 * NEXT_ADDRESS);
+        assert_eq!(started.elapsed(), 2 * NEXT_ADDRESS);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_refuses_costs_nothing() {
-        let began = Instant::now();
+    async fn refused_address_does_not_delay_the_next_attempt() {
+        let started = Instant::now();
         assert_eq!(first_connected([ready(Err(refused())), ready(Ok(2))]).await.ok(), Some(2));
-        let all: Result<(), _> = first_connected([ready(Err(refused())), ready(Err(refused()))]).await;
-        assert_eq!(all.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
-        let none: [std::future::Ready<io::Result<u8>>; 0] = [];
-        assert!(first_connected(none).await.is_err());
-        assert!(began.elapsed().is_zero());
+
+        let all_refused: Result<(), _> =
+            first_connected([ready(Err(refused())), ready(Err(refused()))]).await;
+        assert_eq!(all_refused.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
+
+        let no_attempts: [std::future::Ready<io::Result<u8>>; 0] = [];
+        assert!(first_connected(no_attempts).await.is_err());
+        assert!(started.elapsed().is_zero());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_address_is_still_waited_for() {
+    async fn slow_attempt_succeeds_after_later_ones_fail() {
         let slow = async {
             tokio::time::sleep(3 * NEXT_ADDRESS).await;
             Ok(1)

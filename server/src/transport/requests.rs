@@ -1,5 +1,12 @@
 //! Runs the requests of an HTTP/2 connection in the connection's own task. A task of its own for
 //! each request would cost as much as reading and answering a small one.
+//!
+//! The requests run without tokio's cooperative budget. Time bounds a connection's turn instead:
+//! once [`turns::is_over`] (after a millisecond), the loop in [`Requests::drive`] stops at the next
+//! request that completes, and pending requests wake themselves, which makes `FuturesUnordered`
+//! yield. Sockets and bodies pause too ([`turns::Paced`]). A turn therefore lasts a millisecond plus
+//! a few polls of requests. Nothing interrupts a single poll, so a handler must split long work into
+//! steps or move it to a blocking thread.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -20,12 +27,12 @@ impl Future for Request {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let polled = self.0.as_mut().poll(context);
+        let poll = self.0.as_mut().poll(context);
         // `FuturesUnordered` polls all that are ready in one call, unless some wake themselves.
-        if polled.is_pending() && turns::is_over() {
+        if poll.is_pending() && turns::is_over() {
             context.waker().wake_by_ref();
         }
-        polled
+        poll
     }
 }
 
@@ -47,8 +54,9 @@ impl Requests {
     pub async fn drive(self, connection: impl Future) {
         let mut connection = pin!(connection);
         let mut running = FuturesUnordered::new();
-        // Without the runtime's limit on how much one task may do at a time: it counts all requests
-        // together, and would stop each of them once it is reached.
+
+        // Tokio's budget counts all requests of the task together, and would suspend each of them once
+        // it is used up.
         let mut requests = pin!(unconstrained(poll_fn(|context| {
             running.extend(std::mem::take(&mut *self.arrived.lock()));
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {
@@ -59,17 +67,18 @@ impl Requests {
             }
             if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })));
+
         let mut is_open = true;
         poll_fn(|context| {
-            // Before the connection, which then sends all responses at once.
-            let mut ended = requests.as_mut().poll(context);
+            // Poll the requests first, so that the connection sends all responses at once.
+            let mut requests_done = requests.as_mut().poll(context);
             if is_open {
                 is_open = connection.as_mut().poll(context).is_pending();
                 if !self.arrived.lock().is_empty() {
-                    ended = requests.as_mut().poll(context);
+                    requests_done = requests.as_mut().poll(context);
                 }
             }
-            if is_open { Poll::Pending } else { ended }
+            if is_open { Poll::Pending } else { requests_done }
         })
         .await;
     }

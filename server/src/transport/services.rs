@@ -38,7 +38,7 @@ impl Named {
         Named { name: S::NAME, call: Box::new(move |request| service.clone().call(request)) }
     }
 
-    /// Does the same for a service that few clients call. It is created at the first call.
+    /// Wraps a service that few clients call. It is created at the first call.
     pub fn rare(name: &'static str, create: fn() -> Named) -> Named {
         let service = Arc::new(OnDemand::new(create));
         let call = move |request| -> BoxFuture<Response<Body>, Infallible> {
@@ -73,8 +73,8 @@ impl Service<Request<Body>> for Services {
         match self.0.iter().find(|service| service.name == name) {
             Some(service) => (service.call)(request),
             None => {
-                let refusal = Status::unimplemented(format!("unknown service {name}"));
-                Box::pin(std::future::ready(Ok(refusal.into_http())))
+                let status = Status::unimplemented(format!("unknown service {name}"));
+                Box::pin(std::future::ready(Ok(status.into_http())))
             }
         }
     }

@@ -41,11 +41,11 @@ impl ClientListener {
     /// Another server listens there, something else has that name, or the directory is not
     /// writable.
     pub fn unix(path: &Path) -> io::Result<ClientListener> {
-        if let Ok(there) = lstat(path) {
-            if FileType::from_raw_mode(there.st_mode) != FileType::Socket {
+        if let Ok(metadata) = lstat(path) {
+            if FileType::from_raw_mode(metadata.st_mode) != FileType::Socket {
                 return Err(io::Error::new(
                     io::ErrorKind::AlreadyExists,
-                    "there is a file that is no socket",
+                    "the file exists and is not a socket",
                 ));
             }
             if std::os::unix::net::UnixStream::connect(path).is_ok() {
@@ -53,6 +53,7 @@ impl ClientListener {
             }
             unlink(path)?;
         }
+
         let listener = UnixListener::bind(path)?;
         let socket = SocketFile { path: path.to_owned(), listener };
         chmod(path, MODE)?;
@@ -136,32 +137,32 @@ impl AsRawFd for ClientSocket {
 impl AsyncRead for ClientSocket {
     fn poll_read(
         self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_read(task, buffer),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_read(task, buffer),
+            ClientSocket::Tcp(socket) => Pin::new(socket).poll_read(context, buffer),
+            ClientSocket::Unix(socket) => Pin::new(socket).poll_read(context, buffer),
         }
     }
 }
 
 impl AsyncWrite for ClientSocket {
-    fn poll_write(self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_write(task, bytes),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_write(task, bytes),
+            ClientSocket::Tcp(socket) => Pin::new(socket).poll_write(context, bytes),
+            ClientSocket::Unix(socket) => Pin::new(socket).poll_write(context, bytes),
         }
     }
 
     fn poll_write_vectored(
         self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_write_vectored(task, slices),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_write_vectored(task, slices),
+            ClientSocket::Tcp(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            ClientSocket::Unix(socket) => Pin::new(socket).poll_write_vectored(context, slices),
         }
     }
 
@@ -174,10 +175,10 @@ impl AsyncWrite for ClientSocket {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            ClientSocket::Tcp(socket) => Pin::new(socket).poll_shutdown(task),
-            ClientSocket::Unix(socket) => Pin::new(socket).poll_shutdown(task),
+            ClientSocket::Tcp(socket) => Pin::new(socket).poll_shutdown(context),
+            ClientSocket::Unix(socket) => Pin::new(socket).poll_shutdown(context),
         }
     }
 }

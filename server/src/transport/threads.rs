@@ -42,10 +42,11 @@ impl ServingThreads {
             tokio::spawn(connection);
             return;
         };
-        let counted = thread.connections.clone();
+
+        let count_guard = thread.connections.clone();
         thread.runtime.spawn(async move {
             CollectedWakeUps::of(connection).await;
-            drop(counted);
+            drop(count_guard);
         });
     }
 }
@@ -55,6 +56,7 @@ impl ServingThread {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
+
         let thread = std::thread::Builder::new().name("serving".to_owned()).spawn(move || {
             let wake_ups = Arc::new(WakeUps::default());
             HERE.set(Some(wake_ups.clone()));
@@ -63,6 +65,7 @@ impl ServingThread {
             // An error means that the owner is gone, which is also a reason to stop.
             let _ = runtime.block_on(stopped);
         })?;
+
         Ok(ServingThread { runtime: handle, connections: Arc::default(), running: Some((stop, thread)) })
     }
 }
@@ -105,6 +108,7 @@ impl WakeUps {
             tasks.push(task);
             tasks.len() == 1
         };
+
         if is_first {
             self.reader.wake();
         }
@@ -114,7 +118,9 @@ impl WakeUps {
     fn poll_pass_on(&self, context: &mut Context<'_>) -> Poll<()> {
         self.reader.register(context.waker());
         let tasks = std::mem::take(&mut *self.tasks.lock());
-        tasks.into_iter().for_each(Waker::wake);
+        for task in tasks {
+            task.wake();
+        }
         Poll::Pending
     }
 }
@@ -144,6 +150,7 @@ impl<F: Future> Future for CollectedWakeUps<F> {
                 None => task,
             }
         });
+
         this.future.as_mut().poll(&mut Context::from_waker(waker))
     }
 }
@@ -159,9 +166,10 @@ impl Wake for TaskWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let is_here =
-            |here: &Option<Arc<WakeUps>>| here.as_ref().is_some_and(|here| Arc::ptr_eq(here, &self.thread));
-        if HERE.with_borrow(is_here) {
+        let is_same_thread = |current: &Option<Arc<WakeUps>>| {
+            current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &self.thread))
+        };
+        if HERE.with_borrow(is_same_thread) {
             self.task.wake_by_ref();
         } else {
             self.thread.add(self.task.clone());
@@ -181,20 +189,22 @@ mod tests {
     #[tokio::test]
     async fn connections_are_spread_over_the_threads() -> io::Result<()> {
         let threads = ServingThreads::start(3)?;
-        let (tell, mut told) = mpsc::unbounded_channel::<ThreadId>();
-        let mut open = Vec::new();
+        let (sender, mut receiver) = mpsc::unbounded_channel::<ThreadId>();
+
+        let mut connections = Vec::new();
         for _ in 0..12 {
-            let (end, ended) = oneshot::channel::<()>();
-            let tell = tell.clone();
+            let (close, closed) = oneshot::channel::<()>();
+            let sender = sender.clone();
             threads.spawn(async move {
-                tell.send(thread::current().id()).expect("the test waits for it");
-                let _ = ended.await;
+                sender.send(thread::current().id()).expect("the receiver is alive");
+                let _ = closed.await;
             });
-            open.push(end);
+            connections.push(close);
         }
+
         let mut counts = BTreeMap::<String, usize>::new();
         for _ in 0..12 {
-            let thread = told.recv().await.expect("a connection is served");
+            let thread = receiver.recv().await.expect("a connection is served");
             *counts.entry(format!("{thread:?}")).or_default() += 1;
         }
         assert_eq!(counts.into_values().collect::<Vec<_>>(), [4, 4, 4]);
@@ -205,19 +215,23 @@ mod tests {
     async fn no_wake_up_from_another_thread_is_lost() -> io::Result<()> {
         let threads = ServingThreads::start(2)?;
         let (echo, mut echoes) = mpsc::unbounded_channel();
+
         let mut connections = Vec::new();
         for _ in 0..50 {
-            let (send, mut receive) = mpsc::unbounded_channel::<usize>();
+            let (sender, mut receiver) = mpsc::unbounded_channel::<usize>();
             let echo = echo.clone();
             threads.spawn(async move {
-                while let Some(number) = receive.recv().await {
-                    echo.send(number).expect("the test waits for it");
+                while let Some(number) = receiver.recv().await {
+                    echo.send(number).expect("the receiver is alive");
                 }
             });
-            connections.push(send);
+            connections.push(sender);
         }
+
         for round in 0..200 {
-            connections.iter().for_each(|send| send.send(round).expect("the connection is open"));
+            for sender in &connections {
+                sender.send(round).expect("the connection is open");
+            }
             for _ in &connections {
                 assert_eq!(echoes.recv().await, Some(round));
             }
@@ -226,11 +240,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_threads_a_connection_is_served_by_the_caller() {
-        let (tell, told) = oneshot::channel();
+    async fn connection_runs_on_the_current_thread_by_default() {
+        let (sender, receiver) = oneshot::channel();
         ServingThreads::default().spawn(async move {
-            let _ = tell.send(thread::current().id());
+            let _ = sender.send(thread::current().id());
         });
-        assert_eq!(told.await, Ok(thread::current().id()));
+        assert_eq!(receiver.await, Ok(thread::current().id()));
     }
 }

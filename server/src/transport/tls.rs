@@ -5,7 +5,7 @@
 //! | `files`       | reads certificates, keys and revocation lists                                 |
 //! | `reload`      | makes a value from files, and makes it again when they change                 |
 //! | `callers`     | checks the certificates of callers, and the names in them                     |
-//! | `acceptor`    | TLS for accepted connections: the settings, and the places for handshakes     |
+//! | `acceptor`    | TLS for accepted connections: the settings, and the limit of handshakes       |
 //! | `socket`      | an accepted connection, which begins with a handshake                         |
 //! | `connector`   | TLS for calls to other members                                                |
 //! | `self_signed` | creates the certificates of `--auto-tls`                                      |
@@ -36,8 +36,8 @@ pub use socket::TlsSocket;
 pub struct Error(String);
 
 impl Error {
-    fn new(why: impl std::fmt::Display) -> Error {
-        Error(why.to_string())
+    fn new(reason: impl std::fmt::Display) -> Error {
+        Error(reason.to_string())
     }
 }
 
@@ -53,7 +53,7 @@ fn pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Error> 
     }
 }
 
-/// Returns the cryptography with the allowed cipher suites.
+/// Returns the crypto provider with the allowed cipher suites.
 fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     let allowed = &protocol.cipher_suites;

@@ -35,7 +35,7 @@ impl Traffic {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Connections that were closed at once, for want of files.
+    /// Returns the number of connections that were refused for lack of file descriptors.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
@@ -55,30 +55,30 @@ pub struct Share {
 
 impl Share {
     /// Creates a share for a known peer.
-    pub fn of(whose: Arc<Traffic>) -> Share {
-        let share = Share::default();
-        share.belongs_to(&whose);
-        share
+    pub fn of(peer: Arc<Traffic>) -> Share {
+        let counters = Share::default();
+        counters.belongs_to(&peer);
+        counters
     }
 
     /// Assigns the connection to a peer; only the first call has an effect.
-    pub fn belongs_to(&self, whose: &Arc<Traffic>) {
-        if self.whose.set(whose.clone()).is_ok() {
-            whose.open.fetch_add(1, Ordering::Relaxed);
-            whose.sent.fetch_add(self.early.sent(), Ordering::Relaxed);
-            whose.received.fetch_add(self.early.received(), Ordering::Relaxed);
+    pub fn belongs_to(&self, peer: &Arc<Traffic>) {
+        if self.whose.set(peer.clone()).is_ok() {
+            peer.open.fetch_add(1, Ordering::Relaxed);
+            peer.sent.fetch_add(self.early.sent(), Ordering::Relaxed);
+            peer.received.fetch_add(self.early.received(), Ordering::Relaxed);
         }
     }
 
     fn traffic(&self) -> &Traffic {
-        self.whose.get().map_or(&self.early, |whose| whose)
+        self.whose.get().map_or(&self.early, |peer| peer)
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        if let Some(whose) = self.whose.get() {
-            whose.open.fetch_sub(1, Ordering::Relaxed);
+        if let Some(peer) = self.whose.get() {
+            peer.open.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -90,8 +90,8 @@ pub struct Counted<S> {
 }
 
 impl<S> Counted<S> {
-    pub fn new(connection: S, share: Share) -> Counted<S> {
-        Counted { connection, share: Arc::new(share) }
+    pub fn new(connection: S, counters: Share) -> Counted<S> {
+        Counted { connection, share: Arc::new(counters) }
     }
 
     fn written(&self, outcome: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
@@ -105,11 +105,11 @@ impl<S> Counted<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.connection).poll_read(task, buffer))?;
+        ready!(Pin::new(&mut self.connection).poll_read(context, buffer))?;
         let bytes = (buffer.filled().len() - before) as u64;
         self.share.traffic().received.fetch_add(bytes, Ordering::Relaxed);
         Poll::Ready(Ok(()))
@@ -117,17 +117,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
-    fn poll_write(mut self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.connection).poll_write(task, bytes);
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let outcome = Pin::new(&mut self.connection).poll_write(context, bytes);
         self.written(outcome)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.connection).poll_write_vectored(task, slices);
+        let outcome = Pin::new(&mut self.connection).poll_write_vectored(context, slices);
         self.written(outcome)
     }
 
@@ -135,12 +139,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
         self.connection.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_flush(task)
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_shutdown(task)
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_shutdown(context)
     }
 }
 
@@ -160,17 +164,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_came_early_counts_for_whoever_it_was() -> io::Result<()> {
-        let (here, mut there) = tokio::io::duplex(100);
-        let mut counted = Counted::new(here, Share::default());
+    async fn early_traffic_counts_toward_the_first_assigned_peer() -> io::Result<()> {
+        let (local, mut remote) = tokio::io::duplex(100);
+        let mut counted = Counted::new(local, Share::default());
         counted.write_all(b"hello").await?;
-        there.write_all(b"hi").await?;
+        remote.write_all(b"hi").await?;
         counted.read_exact(&mut [0; 2]).await?;
+
         let traffic = Arc::new(Traffic::default());
         counted.connect_info().belongs_to(&traffic);
         counted.connect_info().belongs_to(&Arc::default());
         counted.write_all(b"!").await?;
         assert_eq!((traffic.sent(), traffic.received(), traffic.open()), (6, 2, 1));
+
         drop(counted);
         assert_eq!(traffic.open(), 0);
         Ok(())

@@ -116,9 +116,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
     ) -> Poll<io::Result<()>> {
         ready!(self.read.poll_proceed(READ_BYTES_MIN, context));
 
-        let room = buffer.remaining();
+        let capacity = buffer.remaining();
         let read = Pin::new(&mut self.inner).poll_read(context, buffer);
-        self.read.bytes += room - buffer.remaining();
+        self.read.bytes += capacity - buffer.remaining();
         read
     }
 }
@@ -214,6 +214,7 @@ mod tests {
                     }
                 });
             }
+
             assert_yields(remote, requests.drive(async {})).await;
         }
     }
@@ -224,12 +225,13 @@ mod tests {
             let mut socket = Paced::new(tokio::io::join(tokio::io::repeat(0), tokio::io::sink()));
             let mut buffer = vec![0; WRITE_BYTES_MIN];
             for step in 0..50 {
-                let moved =
+                let transferred =
                     if step < 25 { socket.read(&mut buffer).await } else { socket.write(&buffer).await };
-                assert_eq!(moved.unwrap(), WRITE_BYTES_MIN);
+                assert_eq!(transferred.unwrap(), WRITE_BYTES_MIN);
                 use_up_turn();
             }
         };
+
         assert_yields(Remote::Client, connection).await;
     }
 }

@@ -23,8 +23,9 @@ pub fn fix_authority(block: &[u8]) -> Verdict {
                 if Authority::try_from(authority.as_slice()).is_ok() {
                     return Verdict::Sound;
                 }
-                let before = block.len() - rest.len() - value.written;
-                return Verdict::Bad([&block[..before], &well_formed(&authority), rest].concat());
+
+                let offset = block.len() - rest.len() - value.written;
+                return Verdict::Bad([&block[..offset], &well_formed(&authority), rest].concat());
             }
             None => return Verdict::Unclear,
         }
@@ -53,6 +54,7 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Option<Text<'a>>> {
         0x40..0x80 => 6,
         0x00..0x20 => 4,
     };
+
     let name = take_integer(rest, name_prefix)?;
     let is_authority = if name == 0 { take_text(rest)?.is_authority_name() } else { name == AUTHORITY };
     let value = take_text(rest)?;
@@ -70,12 +72,12 @@ struct Text<'a> {
 const TEXT_PREFIX: u32 = 7;
 
 fn take_text<'a>(rest: &mut &'a [u8]) -> Option<Text<'a>> {
-    let before = rest.len();
+    let initial_len = rest.len();
     let huffman = rest.first()? & 0x80 != 0;
     let length = take_integer(rest, TEXT_PREFIX)?;
     let (bytes, after) = rest.split_at_checked(length)?;
     *rest = after;
-    Some(Text { bytes, huffman, written: before - after.len() })
+    Some(Text { bytes, huffman, written: initial_len - after.len() })
 }
 
 impl Text<'_> {
@@ -93,10 +95,11 @@ impl Text<'_> {
 /// Decodes an integer with a prefix of this many bits (section 5.1). Returns `None` if it is
 /// truncated or too large for a block of 64 KiB.
 fn take_integer(rest: &mut &[u8], prefix: u32) -> Option<usize> {
-    let room = (1 << prefix) - 1;
+    let prefix_max = (1 << prefix) - 1;
     let mut bytes = rest.iter();
-    let mut value = usize::from(*bytes.next()?) & room;
-    if value == room {
+    let mut value = usize::from(*bytes.next()?) & prefix_max;
+
+    if value == prefix_max {
         let mut shift = 0;
         loop {
             let byte = *bytes.next()?;
@@ -110,19 +113,21 @@ fn take_integer(rest: &mut &[u8], prefix: u32) -> Option<usize> {
             }
         }
     }
+
     *rest = bytes.as_slice();
     Some(value)
 }
 
 /// Encodes an integer. The bits before the prefix stay 0.
 fn put_integer(mut value: usize, prefix: u32, out: &mut Vec<u8>) {
-    let room = (1 << prefix) - 1;
-    if value < room {
+    let prefix_max = (1 << prefix) - 1;
+    if value < prefix_max {
         out.push(value as u8);
         return;
     }
-    out.push(room as u8);
-    value -= room;
+
+    out.push(prefix_max as u8);
+    value -= prefix_max;
     while value >= 0x80 {
         out.push(0x80 | (value & 0x7f) as u8);
         value >>= 7;
@@ -148,26 +153,31 @@ const CODE: [(u32, &[u8]); 10] = [
 
 fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut bits =
-        bytes.iter().flat_map(|byte| (0..8).rev().map(move |place| usize::from(byte >> place & 1)));
+        bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1)));
     let mut text = Vec::new();
+
     'symbols: loop {
-        let mut read = 0;
+        let mut bit_count = 0;
         let mut code = 0;
-        let mut first = 0;
+        let mut first_code = 0;
+
         for (length, symbols) in CODE {
-            while read < length {
+            while bit_count < length {
                 let Some(bit) = bits.next() else {
                     // The rest of the last byte must be padding with ones.
-                    let padding = read < 8 && code + 1 == 1 << read;
-                    return padding.then_some(text);
+                    let is_padding = bit_count < 8 && code + 1 == 1 << bit_count;
+                    return is_padding.then_some(text);
                 };
-                (read, code, first) = (read + 1, code << 1 | bit, first << 1);
+                bit_count += 1;
+                code = code << 1 | bit;
+                first_code <<= 1;
             }
-            if let Some(symbol) = symbols.get(code - first) {
+
+            if let Some(symbol) = symbols.get(code - first_code) {
                 text.push(*symbol);
                 continue 'symbols;
             }
-            first += symbols.len();
+            first_code += symbols.len();
         }
         return None;
     }

@@ -52,89 +52,94 @@ fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
 
 /// Returns the output for input in pieces of this size, and whether the filter has switched itself
 /// off.
-fn passed(input: &[u8], piece: usize) -> (Vec<u8>, bool) {
-    let mut mender = HeaderRewriter::default();
+fn passed(input: &[u8], chunk_size: usize) -> (Vec<u8>, bool) {
+    let mut rewriter = HeaderRewriter::default();
     let mut out = Vec::new();
-    let mut aside = false;
-    for piece in input.chunks(piece) {
-        if aside {
-            out.extend_from_slice(piece);
+    let mut disabled = false;
+
+    for chunk in input.chunks(chunk_size) {
+        if disabled {
+            out.extend_from_slice(chunk);
         } else {
-            aside = mender.pass(piece, &mut out);
+            disabled = rewriter.pass(chunk, &mut out);
         }
     }
-    if !aside {
-        mender.give_up(&mut out);
+
+    if !disabled {
+        rewriter.give_up(&mut out);
     }
-    (out, aside)
+    (out, disabled)
 }
 
 /// Asserts the output for every way to split the input. Returns whether the filter has switched
 /// itself off.
 #[track_caller]
 fn becomes(input: &[u8], expected: &[u8]) -> bool {
-    let (out, aside) = passed(input, input.len());
+    let (out, disabled) = passed(input, input.len());
     assert_eq!(out.escape_ascii().to_string(), expected.escape_ascii().to_string());
-    for piece in 1..input.len() {
-        assert_eq!(passed(input, piece), (out.clone(), aside), "in pieces of {piece}");
+    for chunk_size in 1..input.len() {
+        assert_eq!(passed(input, chunk_size), (out.clone(), disabled), "in pieces of {chunk_size}");
     }
-    aside
+    disabled
 }
 
 #[test]
-fn a_sound_authority_ends_the_search() {
+fn valid_authority_disables_the_filter() {
     let input = connection(&[settings(), request(1, ADDRESS), data(1), request(3, URL)]);
     // The second request shows that nothing is examined any more.
     assert!(becomes(&input, &input));
+
     let named = connection(&[request(1, b"\x40\x0a:authority\x09localhost")]);
     assert!(becomes(&named, &named));
 }
 
 #[test]
-fn an_endpoint_as_its_user_wrote_it_is_mended() {
+fn url_authority_is_rewritten() {
     let input = connection(&[settings(), request(1, URL), data(1)]);
-    let mended = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
-    assert!(!becomes(&input, &mended));
+    let rewritten = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
+    assert!(!becomes(&input, &rewritten));
 }
 
 #[test]
-fn a_list_of_endpoints_is_mended() {
+fn endpoint_list_authority_is_rewritten() {
     let input = connection(&[settings(), request(1, LIST), data(1)]);
-    let mended = connection(&[settings(), request(1, &raw("-initially--127-0-0-1-2379-")), data(1)]);
-    assert!(!becomes(&input, &mended));
+    let rewritten = connection(&[settings(), request(1, &raw("-initially--127-0-0-1-2379-")), data(1)]);
+    assert!(!becomes(&input, &rewritten));
 }
 
 #[test]
-fn it_does_not_matter_how_the_literal_is_written() {
-    let mended = connection(&[request(1, &raw("http---h"))]);
-    assert!(!becomes(&connection(&[request(1, &raw("http://h"))]), &mended));
+fn authority_is_rewritten_in_every_literal_encoding() {
+    let rewritten = connection(&[request(1, &raw("http---h"))]);
+    assert!(!becomes(&connection(&[request(1, &raw("http://h"))]), &rewritten));
+
     // Without adding it to the table, never adding it, or with the field's full name, plain and
     // Huffman-coded.
     for form in [&b"\x01"[..], b"\x11", b"\x40\x0a:authority", b"\x40\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f"] {
         let input = connection(&[request(1, &[form, b"\x08http://h"].concat())]);
-        let mended = connection(&[request(1, &[form, b"\x08http---h"].concat())]);
-        assert!(!becomes(&input, &mended), "{}", form.escape_ascii());
+        let rewritten = connection(&[request(1, &[form, b"\x08http---h"].concat())]);
+        assert!(!becomes(&input, &rewritten), "{}", form.escape_ascii());
     }
 }
 
 #[test]
-fn a_connection_that_needed_it_once_is_mended_to_its_end() {
+fn filter_stays_active_after_an_invalid_authority() {
     // As an index into the table, whose newest entry is 62, then as a literal again.
-    let by_number = frame(HEADERS, END_HEADERS | END_STREAM, 3, b"\x83\x86\xbe");
-    let input = connection(&[request(1, URL), data(1), by_number.clone(), request(5, URL), data(5)]);
+    let indexed = frame(HEADERS, END_HEADERS | END_STREAM, 3, b"\x83\x86\xbe");
+    let input = connection(&[request(1, URL), data(1), indexed.clone(), request(5, URL), data(5)]);
     let authority = raw("http---127-0-0-1-17171");
-    let mended = connection(&[request(1, &authority), data(1), by_number, request(5, &authority), data(5)]);
-    assert!(!becomes(&input, &mended));
+    let rewritten = connection(&[request(1, &authority), data(1), indexed, request(5, &authority), data(5)]);
+    assert!(!becomes(&input, &rewritten));
 }
 
 #[test]
-fn a_block_in_several_frames_is_put_together() {
+fn fragmented_header_block_is_reassembled() {
     let block = block(URL);
-    let whole = connection(&[
+    let expected = connection(&[
         settings(),
         frame(HEADERS, END_HEADERS | END_STREAM, 1, &self::block(&raw("http---127-0-0-1-17171"))),
         settings(),
     ]);
+
     for cut in 0..=block.len() {
         let (first, second) = block.split_at(cut);
         let input = connection(&[
@@ -144,84 +149,93 @@ fn a_block_in_several_frames_is_put_together() {
             frame(CONTINUATION, END_HEADERS, 1, second),
             settings(),
         ]);
-        assert!(!becomes(&input, &whole), "cut at {cut}");
+        assert!(!becomes(&input, &expected), "cut at {cut}");
     }
 }
 
 #[test]
-fn padding_and_priority_do_not_hide_the_block() {
+fn header_block_with_padding_and_priority_is_rewritten() {
     let padded = [&[3, 0, 0, 0, 0, 7], block(URL).as_slice(), &[0; 3]].concat();
     let input = connection(&[frame(HEADERS, END_HEADERS | PADDED | PRIORITY, 1, &padded)]);
     assert!(!becomes(&input, &connection(&[request(1, &raw("http---127-0-0-1-17171"))])));
 }
 
 #[test]
-fn a_mended_block_that_has_become_too_long_for_a_frame_is_cut() {
+fn oversized_rewritten_block_is_split_into_frames() {
     // A field that fills the frame except for the extra length of the replacement.
-    let filling = FRAME_BYTES_MAX - BEFORE.len() - URL.len() - 6;
+    let value_len = FRAME_BYTES_MAX - BEFORE.len() - URL.len() - 6;
     let mut field = b"\x00\x01y\x7f".to_vec();
-    field.extend([0x80 | ((filling - 127) & 0x7f) as u8, ((filling - 127) >> 7) as u8]);
-    field.extend(vec![b'x'; filling]);
+    field.extend([0x80 | ((value_len - 127) & 0x7f) as u8, ((value_len - 127) >> 7) as u8]);
+    field.extend(vec![b'x'; value_len]);
     let input = connection(&[frame(HEADERS, END_HEADERS, 1, &[BEFORE, URL, &field].concat())]);
-    let mended = [BEFORE, &raw("http---127-0-0-1-17171"), &field].concat();
-    let (first, second) = mended.split_at(FRAME_BYTES_MAX);
+
+    let rewritten = [BEFORE, &raw("http---127-0-0-1-17171"), &field].concat();
+    let (first, second) = rewritten.split_at(FRAME_BYTES_MAX);
     assert_eq!(second.len(), 6);
-    let cut = connection(&[frame(HEADERS, 0, 1, first), frame(CONTINUATION, END_HEADERS, 1, second)]);
-    assert_eq!(passed(&input, 1000), (cut, false));
+    let expected = connection(&[frame(HEADERS, 0, 1, first), frame(CONTINUATION, END_HEADERS, 1, second)]);
+    assert_eq!(passed(&input, 1000), (expected, false));
 }
 
 #[test]
-fn what_is_not_understood_passes_as_it_came() {
+fn undecodable_input_passes_unchanged() {
     let http1 = b"GET /version HTTP/1.1\r\nHost: http://h\r\n\r\n".to_vec();
-    let cut_short = connection(&[frame(HEADERS, END_HEADERS, 1, b"\x83\x41\x90\x9d")]);
+    let truncated = connection(&[frame(HEADERS, END_HEADERS, 1, b"\x83\x41\x90\x9d")]);
     let padding_only = connection(&[frame(HEADERS, END_HEADERS | PADDED, 1, &[9, 0])]);
     let endless_integer =
         connection(&[frame(HEADERS, END_HEADERS, 1, &[0x41, 0x7f, 0xff, 0xff, 0xff, 0xff, 0x7f])]);
     let interrupted = connection(&[frame(HEADERS, 0, 1, &block(URL)), data(1)]);
-    let lonely = connection(&[frame(CONTINUATION, END_HEADERS, 1, &block(URL)), request(3, ADDRESS)]);
+    let stray_continuation =
+        connection(&[frame(CONTINUATION, END_HEADERS, 1, &block(URL)), request(3, ADDRESS)]);
     let other_symbols = connection(&[request(1, b"\x41\x83\xff\xff\xff")]);
-    for input in [http1, cut_short, padding_only, endless_integer, interrupted, lonely, other_symbols] {
+
+    for input in
+        [http1, truncated, padding_only, endless_integer, interrupted, stray_continuation, other_symbols]
+    {
         assert!(becomes(&input, &input), "{}", input.escape_ascii());
     }
 }
 
 #[test]
-fn a_block_without_end_is_not_kept_without_end() {
-    let piece = frame(CONTINUATION, 0, 1, &vec![0x80; FRAME_BYTES_MAX]);
-    let mut mender = HeaderRewriter::default();
+fn header_block_buffering_is_bounded() {
+    let chunk = frame(CONTINUATION, 0, 1, &vec![0x80; FRAME_BYTES_MAX]);
+    let mut rewriter = HeaderRewriter::default();
     let mut out = Vec::new();
-    assert!(!mender.pass(&connection(&[frame(HEADERS, 0, 1, &[])]), &mut out));
-    let gave_up = (0..10).position(|_| mender.pass(&piece, &mut out)).unwrap();
-    assert!(gave_up <= BLOCK_BYTES_MAX / FRAME_BYTES_MAX);
+    assert!(!rewriter.pass(&connection(&[frame(HEADERS, 0, 1, &[])]), &mut out));
+
+    let frames_buffered = (0..10).position(|_| rewriter.pass(&chunk, &mut out)).unwrap();
+    assert!(frames_buffered <= BLOCK_BYTES_MAX / FRAME_BYTES_MAX);
+
     // The filter does not wait for a frame whose length is too great.
-    let mut mender = HeaderRewriter::default();
-    assert!(mender.pass(&[PREFACE, b"\xff\xff\xff\x01\x04\0\0\0\x01"].concat(), &mut out));
+    let mut rewriter = HeaderRewriter::default();
+    assert!(rewriter.pass(&[PREFACE, b"\xff\xff\xff\x01\x04\0\0\0\x01"].concat(), &mut out));
 }
 
 /// Arbitrary input does not panic, and the output does not depend on how the input is split.
 #[test]
-fn chance_input_does_no_harm() {
-    let mut chance = StdRng::seed_from_u64(7541);
+fn random_input_gives_the_same_output_for_any_chunking() {
+    let mut rng = StdRng::seed_from_u64(7541);
     for _ in 0..20_000 {
         let mut input = connection(&[settings(), request(1, URL), data(1), request(3, LIST)]);
-        for _ in 0..chance.random_range(1..8) {
-            let place = chance.random_range(PREFACE.len()..input.len());
-            input[place] = chance.random();
+        for _ in 0..rng.random_range(1..8) {
+            let offset = rng.random_range(PREFACE.len()..input.len());
+            input[offset] = rng.random();
         }
-        let whole = passed(&input, input.len());
-        assert_eq!(passed(&input, chance.random_range(1..input.len())), whole, "{}", input.escape_ascii());
+
+        let expected = passed(&input, input.len());
+        assert_eq!(passed(&input, rng.random_range(1..input.len())), expected, "{}", input.escape_ascii());
     }
 }
 
 /// Tests the wrapper with read buffers of every size.
 #[tokio::test]
-async fn a_reader_gets_all_of_it_whatever_room_it_has() {
+async fn reader_returns_all_bytes_for_any_buffer_size() {
     let input = connection(&[settings(), request(1, URL), data(1)]);
-    let mended = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
-    for room in 1..64 {
+    let rewritten = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
+
+    for capacity in 1..64 {
         let mut reader = AuthorityFix::new(std::io::Cursor::new(input.clone()));
         let mut read = Vec::new();
-        let mut buffer = vec![0; room];
+        let mut buffer = vec![0; capacity];
         loop {
             let count = reader.read(&mut buffer).await.unwrap();
             if count == 0 {
@@ -229,6 +243,7 @@ async fn a_reader_gets_all_of_it_whatever_room_it_has() {
             }
             read.extend_from_slice(&buffer[..count]);
         }
-        assert_eq!(read, mended, "with room for {room}");
+
+        assert_eq!(read, rewritten, "buffer size {capacity}");
     }
 }

@@ -1,6 +1,6 @@
 //! TLS for accepted connections. A caller has ten seconds for its first byte, and ten for the
 //! handshake. At most [`HANDSHAKES_MAX`] can be unfinished; a further one ends the oldest, so that
-//! callers who connect and say nothing keep nobody out.
+//! idle connections cannot lock out other clients.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +31,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// First byte of a TLS connection: the record type of a handshake.
 const HANDSHAKE_RECORD: u8 = 22;
 
-/// The ways in which one address may be called.
+/// The schemes that one address accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Schemes {
     pub plain: bool,
@@ -57,7 +57,7 @@ struct Handshakes {
     unfinished: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
-/// The place of an unfinished handshake. Dropping it gives the place back.
+/// The slot of a pending handshake. Dropping it frees the slot.
 struct Place<'a> {
     acceptor: &'a Acceptor,
     number: u64,
@@ -65,7 +65,7 @@ struct Place<'a> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.acceptor.handshakes.lock().unfinished.retain(|(number, _)| *number != self.number);
+        self.acceptor.handshakes.lock().unfinished.retain(|(id, _)| *id != self.number);
     }
 }
 
@@ -82,6 +82,7 @@ impl Acceptor {
         let pair = pair(tls, data_dir, hosts)?;
         let watched = files::of(tls, &pair);
         let settings = tls.clone();
+
         Ok(Acceptor {
             config: Reloaded::new(watched, Box::new(move || config(&settings, &pair)))?,
             port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
@@ -104,28 +105,29 @@ impl Acceptor {
     {
         let acceptor = self.clone();
         let info = Arc::new(ConnectionInfo::new(address));
-        let known = info.clone();
+        let socket_info = info.clone();
+
         let opening = Box::pin(async move {
             let opened = acceptor.open(socket, &info, schemes).await;
             opened.inspect_err(|error| acceptor.warn(address, error))
         });
-        TlsSocket::opening(opening, known)
+        TlsSocket::opening(opening, socket_info)
     }
 
     async fn open<S>(&self, mut socket: S, info: &ConnectionInfo, schemes: Schemes) -> io::Result<Opened<S>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let first = self.limited(socket.read_u8()).await?;
-        let socket = FirstByte::new(first, socket);
-        if first != HANDSHAKE_RECORD {
-            return match schemes.plain {
-                true => Ok(Opened::Plain(socket)),
-                false => Err(io::Error::other("the caller does not speak TLS at an https:// address")),
-            };
+        let first_byte = self.limited(socket.read_u8()).await?;
+        let socket = FirstByte::new(first_byte, socket);
+        if first_byte != HANDSHAKE_RECORD {
+            if schemes.plain {
+                return Ok(Opened::Plain(socket));
+            }
+            return Err(io::Error::other("the caller does not speak TLS at an https:// address"));
         }
         if !schemes.tls {
-            return Err(io::Error::other("the caller speaks TLS at an http:// address"));
+            return Err(io::Error::other("received a TLS handshake on an http:// address"));
         }
 
         // A signature takes up to milliseconds, and all clients reconnect at once after an outage.
@@ -137,12 +139,12 @@ impl Acceptor {
 
     /// Runs a step that waits for the caller, within the limits of unfinished handshakes.
     async fn limited<T>(&self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let (_place, ended) = self.enter();
+        let (_slot, evicted) = self.enter();
         tokio::select! {
             biased;
-            done = step => done,
+            result = step => result,
             () = tokio::time::sleep(HANDSHAKE_MAX) => Err(io::ErrorKind::TimedOut.into()),
-            _ = ended => Err(io::Error::other("too many others came, and the handshake had not ended")),
+            _ = evicted => Err(io::Error::other(format!("too many pending TLS handshakes (limit {HANDSHAKES_MAX})"))),
         }
     }
 
@@ -151,23 +153,27 @@ impl Acceptor {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let stream = TlsAcceptor::from(self.config.get()).accept(socket).await?;
+
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        if let (true, Some(certificate), Some(address)) = (self.checks_addresses, certificate, info.address)
+        if self.checks_addresses
+            && let Some(certificate) = certificate
+            && let Some(address) = info.address
             && !callers::may_call_from(certificate, address.ip()).await
         {
             return Err(io::Error::other(
-                "the certificate is not for the address of the caller; --peer-skip-client-san-verification allows that",
+                "the certificate is not for the address of the caller; --peer-skip-client-san-verification disables this check",
             ));
         }
+
         if let Some(certificate) = certificate.filter(|_| self.names_users) {
             info.identify(callers::common_name(certificate).unwrap_or_default());
         }
         Ok(Opened::Tls(Box::new(stream)))
     }
 
-    /// Takes a place for a handshake. The receiver is notified when the place is needed for others.
+    /// Takes a slot for a handshake. The receiver is notified if the handshake is evicted.
     fn enter(&self) -> (Place<'_>, oneshot::Receiver<()>) {
-        let (end, ended) = oneshot::channel();
+        let (evict, evicted) = oneshot::channel();
         let mut handshakes = self.handshakes.lock();
         if handshakes.unfinished.len() >= HANDSHAKES_MAX
             && let Some((_, oldest)) = handshakes.unfinished.pop_front()
@@ -175,29 +181,32 @@ impl Acceptor {
             // Fails if that handshake is ending anyway.
             let _ = oldest.send(());
         }
+
         handshakes.begun += 1;
-        let number = handshakes.begun;
-        handshakes.unfinished.push_back((number, end));
-        (Place { acceptor: self, number }, ended)
+        let id = handshakes.begun;
+        handshakes.unfinished.push_back((id, evict));
+        (Place { acceptor: self, number: id }, evicted)
     }
 
-    /// Logs a refused connection with the words of etcd, at most once a second.
+    /// Logs a refused connection with etcd's message, at most once a second.
     fn warn(&self, address: Option<SocketAddr>, error: &io::Error) {
         // Load balancers and port scanners connect and leave again.
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            tracing::debug!(?address, %error, "a connection ended before its handshake");
+            tracing::debug!(?address, %error, "connection closed before the TLS handshake");
             return;
         }
+
         let mut warnings = self.warnings.lock();
         if warnings.last.is_some_and(|last| last.read() < WARNING_INTERVAL) {
             warnings.more += 1;
             return;
         }
-        let more = std::mem::take(&mut warnings.more);
+        let suppressed = std::mem::take(&mut warnings.more);
         warnings.last = Some(Stopwatch::start());
         drop(warnings);
+
         let address = address.map(|address| address.to_string()).unwrap_or_default();
-        tracing::warn!("remote-addr" = address, %error, more, "rejected connection on {} endpoint", self.port);
+        tracing::warn!("remote-addr" = address, %error, more = suppressed, "rejected connection on {} endpoint", self.port);
     }
 }
 
@@ -210,10 +219,12 @@ fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
+
     let chain = files::chain(&pair.certificate)?;
     let key = files::key(&pair.key)?;
     let mut config =
         builder.with_single_cert(chain, key).map_err(|error| files::refused_pair(pair, &error))?;
+
     // Clients that offer no protocol, or only HTTP/1.1, are served too: the first bytes decide.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)

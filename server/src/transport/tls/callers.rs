@@ -1,4 +1,4 @@
-//! Checks the certificates of callers: their authority, their revocation, and the names in them.
+//! Checks the certificates of callers: their CA, their revocation, and the names in them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,24 +21,26 @@ pub fn verifier(
     tls: &Tls,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, Error> {
-    let Some(authorities) = files::authorities(&tls.trust)? else { return Ok(None) };
-    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), provider.clone());
+    let Some(roots) = files::authorities(&tls.trust)? else { return Ok(None) };
+    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
     if let Some(path) = &tls.crl_file {
-        // Chains without a list of their authority are accepted, as in etcd.
+        // Chains without a CRL from their CA are accepted, as in etcd.
         builder = builder.with_crls(files::revocations(path)?).allow_unknown_revocation_status();
     }
-    let verifier = builder.build().map_err(|error| {
-        Error::new(format!("the settings for callers' certificates are of no use: {error}"))
-    })?;
+
+    let verifier = builder
+        .build()
+        .map_err(|error| Error::new(format!("invalid client certificate verification settings: {error}")))?;
     if tls.allowed_hostnames.is_empty() && tls.allowed_names.is_empty() {
         return Ok(Some(verifier));
     }
-    let hostname = |name: &String| {
-        ServerName::try_from(name.clone()).map_err(|_| Error::new(format!("{name:?} is no host name")))
+
+    let parse_hostname = |name: &String| {
+        ServerName::try_from(name.clone()).map_err(|_| Error::new(format!("invalid host name {name:?}")))
     };
     Ok(Some(Arc::new(NamedCallers {
         verifier,
-        hostnames: tls.allowed_hostnames.iter().map(hostname).collect::<Result<_, _>>()?,
+        hostnames: tls.allowed_hostnames.iter().map(parse_hostname).collect::<Result<_, _>>()?,
         common_names: tls.allowed_names.clone(),
     })))
 }
@@ -72,10 +74,10 @@ impl ClientCertVerifier for NamedCallers {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.verifier.verify_client_cert(certificate, intermediates, now)?;
-        match self.allows(certificate) {
-            true => Ok(verified),
-            false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        if !self.allows(certificate) {
+            return Err(CertificateError::ApplicationVerificationFailure.into());
         }
+        Ok(verified)
     }
 
     fn verify_tls12_signature(
@@ -121,20 +123,25 @@ pub async fn may_call_from(certificate: &CertificateDer<'_>, address: IpAddr) ->
     // Callers at an IPv6 listener can have IPv4 addresses.
     let address = address.to_canonical();
     let Some(names) = names(certificate) else { return false };
-    if names.is_empty() || names.iter().any(|name| matches!(name, Name::Address(known) if *known == address))
+    if names.is_empty()
+        || names.iter().any(|name| matches!(name, Name::Address(listed) if *listed == address))
     {
         return true;
     }
+
     for name in names {
         let Name::Host(host) = name else { continue };
         let resolved = tokio::net::lookup_host((host.as_str(), 0)).await;
-        if resolved.is_ok_and(|mut known| known.any(|known| known.ip() == address)) {
+        if resolved.is_ok_and(|mut addresses| addresses.any(|resolved| resolved.ip() == address)) {
             return true;
         }
     }
-    let own = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await;
-    let own = own.ok().and_then(Result::ok).and_then(|own| ServerName::try_from(own).ok());
-    own.is_some_and(|own| is_valid_for(certificate, &own))
+
+    // A wildcard cannot be resolved, so match it against the reverse lookup.
+    let hostname = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await;
+    let hostname =
+        hostname.ok().and_then(Result::ok).and_then(|hostname| ServerName::try_from(hostname).ok());
+    hostname.is_some_and(|hostname| is_valid_for(certificate, &hostname))
 }
 
 enum Name {
@@ -145,8 +152,9 @@ enum Name {
 /// Returns the addresses and host names of a certificate, or `None` if it cannot be read.
 fn names(certificate: &CertificateDer<'_>) -> Option<Vec<Name>> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    let Some(alternative) = parsed.subject_alternative_name().ok()? else { return Some(Vec::new()) };
-    let name = |name: &GeneralName<'_>| match name {
+    let Some(extension) = parsed.subject_alternative_name().ok()? else { return Some(Vec::new()) };
+
+    let convert = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(host) => Some(Name::Host((*host).to_owned())),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
@@ -154,5 +162,5 @@ fn names(certificate: &CertificateDer<'_>) -> Option<Vec<Name>> {
         }
         _ => None,
     };
-    Some(alternative.value.general_names.iter().filter_map(name).collect())
+    Some(extension.value.general_names.iter().filter_map(convert).collect())
 }

@@ -24,13 +24,13 @@ pub struct Connector {
 impl Connector {
     /// Reads the files of the peer port, which this member also presents when it calls.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Connector, Error> {
-        let own = match &tls.caller {
+        let identity = match &tls.caller {
             Some(pair) => pair.clone(),
             None => pair(tls, data_dir, hosts)?,
         };
-        let watched = files::of(tls, &own);
+        let watched = files::of(tls, &identity);
         let settings = tls.clone();
-        Ok(Connector { config: Reloaded::new(watched, Box::new(move || config(&settings, &own)))? })
+        Ok(Connector { config: Reloaded::new(watched, Box::new(move || config(&settings, &identity)))? })
     }
 
     /// Carries out the handshake with the member at `host`.
@@ -43,29 +43,31 @@ impl Connector {
     }
 }
 
-fn config(tls: &Tls, own: &KeyPair) -> Result<ClientConfig, Error> {
+fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
     let provider = provider(&tls.protocol);
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions(&tls.protocol))
         .map_err(Error::new)?;
-    let authorities = match (&tls.identity, &tls.trust) {
+
+    let roots = match (&tls.identity, &tls.trust) {
         (Identity::SelfSigned { .. }, _) => None,
         (Identity::Files(_), Trust::Anyone) => files::authorities(&Trust::System)?,
         (Identity::Files(_), trust) => files::authorities(trust)?,
     };
-    let builder = match authorities {
-        Some(authorities) => builder.with_root_certificates(authorities),
+    let builder = match roots {
+        Some(roots) => builder.with_root_certificates(roots),
         None => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
     };
-    let chain = files::chain(&own.certificate)?;
-    let key = files::key(&own.key)?;
+
+    let chain = files::chain(&identity.certificate)?;
+    let key = files::key(&identity.key)?;
     let mut config =
-        builder.with_client_auth_cert(chain, key).map_err(|error| files::refused_pair(own, &error))?;
+        builder.with_client_auth_cert(chain, key).map_err(|error| files::refused_pair(identity, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }
 
-/// Accepts any certificate, because those of `--peer-auto-tls` have no common authority.
+/// Accepts any certificate, because those of `--peer-auto-tls` have no common CA.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

@@ -20,7 +20,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 pub fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     match CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) => Err(unusable(path, "it has no certificate; write it as PEM")),
+        Ok(_) => Err(unusable(path, "no certificate found; the file must be in PEM format")),
         Err(error) => Err(unusable(path, error)),
     }
 }
@@ -29,13 +29,13 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| match error {
         rustls::pki_types::pem::Error::NoItemsFound => unusable(
             path,
-            "it has no private key, or one that is encrypted; write it as PEM, without a password",
+            "no unencrypted private key found; the file must be in PEM format, without a password",
         ),
         error => unusable(path, error),
     })
 }
 
-/// Reads the certificates that callers may come from. Returns `None` if callers need none.
+/// Reads the trusted CA certificates. Returns `None` if clients need no certificate.
 pub fn authorities(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
     let mut store = RootCertStore::empty();
     match trust {
@@ -49,7 +49,7 @@ pub fn authorities(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
             store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if store.is_empty() {
                 let text =
-                    "this system trusts no authority (there is no /etc/ssl/certs); give --trusted-ca-file";
+                    "no system CA certificates found (/etc/ssl/certs is missing); set --trusted-ca-file";
                 return Err(Error::new(text));
             }
         }
@@ -81,22 +81,23 @@ pub fn of(tls: &Tls, pair: &KeyPair) -> Vec<std::path::PathBuf> {
 /// three cases that are common with etcd.
 pub fn refused_pair(pair: &KeyPair, error: &rustls::Error) -> Error {
     let text = error.to_string();
-    let advice = if matches!(error, rustls::Error::InconsistentKeys(_)) {
-        "the key is not that of the certificate"
+    let hint = if matches!(error, rustls::Error::InconsistentKeys(_)) {
+        "the key does not match the certificate"
     } else if text.contains("UnsupportedCertVersion") {
-        "it is an X.509 v1 certificate; make one of version 3 (with openssl x509 -req, add -extfile)"
+        "X.509 v1 certificates are not supported; create a v3 certificate (with openssl x509 -req, add -extfile)"
     } else if text.contains("private key") {
-        "keys may be RSA, ECDSA P-256 or P-384, or Ed25519; etcd's --auto-tls makes P-521, which is not supported"
+        "keys may be RSA, ECDSA P-256 or P-384, or Ed25519; etcd's --auto-tls generates P-521, which is not supported"
     } else {
-        "make another pair"
+        "generate a new certificate and key"
     };
+
     Error::new(format!(
-        "cannot use the certificate {} with the key {}: {text}; {advice}",
+        "cannot use the certificate {} with the key {}: {text}; {hint}",
         pair.certificate.display(),
         pair.key.display()
     ))
 }
 
-pub fn unusable(path: &Path, why: impl std::fmt::Display) -> Error {
-    Error::new(format!("cannot use {}: {why}", path.display()))
+pub fn unusable(path: &Path, reason: impl std::fmt::Display) -> Error {
+    Error::new(format!("cannot use {}: {reason}", path.display()))
 }

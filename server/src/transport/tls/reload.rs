@@ -1,5 +1,5 @@
-//! A value that is made from files, and made again when they change. So new certificates and
-//! authorities take effect without a restart.
+//! A value that is loaded from files and reloaded when they change, so that new certificates and
+//! CAs take effect without a restart.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::Error;
 use crate::metrics::Stopwatch;
 
-/// Minimum interval between two looks at the files.
+/// Minimum interval between two checks of the files.
 const LOOK: Duration = Duration::from_secs(1);
 
 type Load<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
@@ -55,26 +55,28 @@ impl<T> Reloaded<T> {
         if current.looked.read() < interval {
             return current.value.clone();
         }
+
         current.looked = Stopwatch::start();
         let versions = versions(&self.files);
         if versions != current.versions {
             current.versions = versions;
             match (self.load)() {
                 Ok(value) => {
-                    tracing::info!(files = ?self.files, "read changed certificates");
+                    tracing::info!(files = ?self.files, "reloaded TLS certificates");
                     current.value = Arc::new(value);
                 }
-                Err(error) => tracing::warn!("{error}; the certificates read before stay in use"),
+                Err(error) => tracing::warn!("{error}; keeping the previous certificates"),
             }
         }
+
         current.value.clone()
     }
 }
 
 fn versions(files: &[PathBuf]) -> Vec<FileVersion> {
     let version = |path: &Path| {
-        let file = path.metadata().ok()?;
-        Some((file.ino(), file.size(), file.mtime(), file.mtime_nsec()))
+        let metadata = path.metadata().ok()?;
+        Some((metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))
     };
     files.iter().map(|path| version(path)).collect()
 }

@@ -16,30 +16,34 @@ use crate::config::KeyPair;
 
 const DAY_S: i64 = 24 * 3600;
 
-/// Returns the pair in `folder`. Creates it if it is missing or has expired.
-pub fn pair(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPair, Error> {
-    let pair = KeyPair { certificate: folder.join("cert.pem"), key: folder.join("key.pem") };
+/// Returns the pair in `dir`. Creates it if it is missing or has expired.
+pub fn pair(dir: &Path, hosts: &[String], years: u32) -> Result<KeyPair, Error> {
+    let pair = KeyPair { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
     if is_valid(&pair) {
         return Ok(pair);
     }
-    let failed = |error: &dyn std::fmt::Display| {
-        Error::new(format!("cannot create a self-signed certificate in {}: {error}", folder.display()))
+
+    let to_error = |error: &dyn std::fmt::Display| {
+        Error::new(format!("cannot create a self-signed certificate in {}: {error}", dir.display()))
     };
-    let mut parameters = CertificateParams::new(hosts).map_err(|error| failed(&error))?;
+    let mut parameters = CertificateParams::new(hosts).map_err(|error| to_error(&error))?;
     parameters.distinguished_name.push(DnType::OrganizationName, "tenure");
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
     let now = i64::try_from(UnixTime::now().as_secs()).unwrap_or_default();
-    let date = |seconds| OffsetDateTime::from_unix_timestamp(seconds).map_err(|error| failed(&error));
+    let date = |seconds| OffsetDateTime::from_unix_timestamp(seconds).map_err(|error| to_error(&error));
     // Valid a day earlier, for clients whose clock is behind.
     parameters.not_before = date(now - DAY_S)?;
     parameters.not_after = date(now + 365 * DAY_S * i64::from(years))?;
-    let key = Key::generate().map_err(|error| failed(&error))?;
-    let certificate = parameters.self_signed(&key).map_err(|error| failed(&error))?;
-    fs::create_dir_all(folder).map_err(|error| failed(&error))?;
-    write(&pair.key, &key.serialize_pem(), 0o600).map_err(|error| failed(&error))?;
-    write(&pair.certificate, &certificate.pem(), 0o644).map_err(|error| failed(&error))?;
+
+    let key = Key::generate().map_err(|error| to_error(&error))?;
+    let certificate = parameters.self_signed(&key).map_err(|error| to_error(&error))?;
+
+    fs::create_dir_all(dir).map_err(|error| to_error(&error))?;
+    write(&pair.key, &key.serialize_pem(), 0o600).map_err(|error| to_error(&error))?;
+    write(&pair.certificate, &certificate.pem(), 0o644).map_err(|error| to_error(&error))?;
     tracing::info!(certificate = %pair.certificate.display(), "created a self-signed certificate");
     Ok(pair)
 }

@@ -47,12 +47,14 @@ impl<S> TlsSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsSocket<S> {
-    fn poll_open(&mut self, task: &mut Context<'_>) -> Poll<io::Result<&mut Opened<S>>> {
+    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut Opened<S>>> {
         if let State::Opening(opening) = &mut self.state {
-            let opened = ready!(opening.as_mut().poll(task));
+            let opened = ready!(opening.as_mut().poll(context));
+            // The socket stays closed if the handshake failed.
             self.state = State::Closed;
             self.state = State::Open(opened?);
         }
+
         Poll::Ready(match &mut self.state {
             State::Open(opened) => Ok(opened),
             State::Opening(_) | State::Closed => Err(io::ErrorKind::NotConnected.into()),
@@ -71,32 +73,36 @@ impl<S> Connected for TlsSocket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match ready!(self.poll_open(task))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_read(task, buffer),
-            Opened::Tls(stream) => Pin::new(stream).poll_read(task, buffer),
+        match ready!(self.poll_open(context))? {
+            Opened::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
+            Opened::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
         }
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsSocket<S> {
-    fn poll_write(mut self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match ready!(self.poll_open(task))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_write(task, bytes),
-            Opened::Tls(stream) => Pin::new(stream).poll_write(task, bytes),
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match ready!(self.poll_open(context))? {
+            Opened::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
+            Opened::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match ready!(self.poll_open(task))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_write_vectored(task, slices),
-            Opened::Tls(stream) => Pin::new(stream).poll_write_vectored(task, slices),
+        match ready!(self.poll_open(context))? {
+            Opened::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            Opened::Tls(stream) => Pin::new(stream).poll_write_vectored(context, slices),
         }
     }
 
@@ -104,17 +110,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsSocket<S> {
         true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match ready!(self.poll_open(task))? {
-            Opened::Plain(socket) => Pin::new(socket).poll_flush(task),
-            Opened::Tls(stream) => Pin::new(stream).poll_flush(task),
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match ready!(self.poll_open(context))? {
+            Opened::Plain(socket) => Pin::new(socket).poll_flush(context),
+            Opened::Tls(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
-            State::Open(Opened::Plain(socket)) => Pin::new(socket).poll_shutdown(task),
-            State::Open(Opened::Tls(stream)) => Pin::new(stream).poll_shutdown(task),
+            State::Open(Opened::Plain(socket)) => Pin::new(socket).poll_shutdown(context),
+            State::Open(Opened::Tls(stream)) => Pin::new(stream).poll_shutdown(context),
             State::Opening(_) | State::Closed => Poll::Ready(Ok(())),
         }
     }
@@ -135,7 +141,7 @@ impl<S> FirstByte<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for FirstByte<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if buffer.remaining() > 0
@@ -144,32 +150,36 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstByte<S> {
             buffer.put_slice(&[first]);
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.socket).poll_read(task, buffer)
+        Pin::new(&mut self.socket).poll_read(context, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for FirstByte<S> {
-    fn poll_write(mut self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(task, bytes)
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(task, slices)
+        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
         self.socket.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(task)
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(task)
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }
