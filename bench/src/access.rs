@@ -1,4 +1,4 @@
-//! TLS and the login for servers that ask for them.
+//! TLS and authentication for servers that require them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::grpc::{Connection, decode};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TlsFlags {
-    /// Authority of the server's certificate; needed for https endpoints
+    /// CA certificate to verify the server with; required for https endpoints
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
 
@@ -55,25 +55,27 @@ impl AccessFlags {
 }
 
 impl TlsFlags {
-    /// Reads the files. Returns `None` without an authority.
+    /// Reads the files. Returns `None` without a CA certificate.
     pub(crate) fn read(&self) -> Result<Option<Arc<ClientConfig>>, String> {
         let Some(cacert) = &self.cacert else { return Ok(None) };
         let mut roots = RootCertStore::empty();
-        for authority in certificates(cacert)? {
-            roots.add(authority).map_err(|error| unusable(cacert, &error))?;
+        for ca in certificates(cacert)? {
+            roots.add(ca).map_err(|error| unusable(cacert, &error))?;
         }
+
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
         let mut config = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
-                let pair_key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
-                let pair = config.with_client_auth_cert(certificates(cert)?, pair_key);
-                pair.map_err(|error| unusable(cert, &error))?
+                let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
+                let result = config.with_client_auth_cert(certificates(cert)?, private_key);
+                result.map_err(|error| unusable(cert, &error))?
             }
             _ => config.with_no_client_auth(),
         };
+
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Some(Arc::new(config)))
     }
@@ -87,12 +89,15 @@ impl Access {
     /// Returns the token for calls, or `None` without a user. Only the first call logs in.
     pub(crate) async fn token(&self, connection: &Connection) -> Result<Option<HeaderValue>, Failure> {
         let Some((name, password)) = self.user.clone() else { return Ok(None) };
+
         let mut token = self.token.lock().await;
         if token.is_none() {
-            let login = AuthenticateRequest { name, password };
-            let answer = connection.method("/etcdserverpb.Auth/Authenticate").call(&login).await?;
-            let text = decode::<AuthenticateResponse>(answer)?.token;
-            *token = Some(text.parse().map_err(|_| Failure::malformed("a token that is no text"))?);
+            let request = AuthenticateRequest { name, password };
+            let response = connection.method("/etcdserverpb.Auth/Authenticate").call(&request).await?;
+            let text = decode::<AuthenticateResponse>(response)?.token;
+            *token = Some(
+                text.parse().map_err(|_| Failure::malformed("the auth token is not a valid header value"))?,
+            );
         }
         Ok(token.clone())
     }
@@ -104,18 +109,18 @@ impl Access {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    match found {
-        Ok(found) if found.is_empty() => Err(unusable(path, &"it has no certificate")),
-        found => found.map_err(|error| unusable(path, &error)),
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    match parsed {
+        Ok(parsed) if parsed.is_empty() => Err(unusable(path, &"no certificate found")),
+        parsed => parsed.map_err(|error| unusable(path, &error)),
     }
 }
 
-fn unusable(path: &Path, why: &dyn std::fmt::Display) -> String {
-    format!("{}: {why}", path.display())
+fn unusable(path: &Path, reason: &dyn std::fmt::Display) -> String {
+    format!("{}: {reason}", path.display())
 }
 
 fn user(text: &str) -> Result<(String, String), String> {
-    let (name, password) = text.split_once(':').ok_or("write NAME:PASSWORD")?;
+    let (name, password) = text.split_once(':').ok_or("expected NAME:PASSWORD")?;
     Ok((name.to_owned(), password.to_owned()))
 }

@@ -46,11 +46,11 @@ pub(crate) struct Bystander {
     #[arg(long, value_enum, value_delimiter = ',')]
     jobs: Vec<Job>,
 
-    /// Members of each cluster
+    /// Number of members in each cluster
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9))]
     members: u8,
 
-    /// Repetitions of all jobs
+    /// Number of times to run all jobs
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
 
@@ -65,7 +65,7 @@ pub(crate) struct Bystander {
     #[arg(long)]
     dir: Option<PathBuf>,
 
-    /// No progress on standard error
+    /// Do not print progress on standard error
     #[arg(long)]
     quiet: bool,
 
@@ -91,22 +91,22 @@ impl Bystander {
         let dir = self.dir.clone().unwrap_or_else(std::env::temp_dir);
         warn_of_memory(&dir);
         let members = usize::from(self.members);
-        let starting = Starting { members, dir, ready_limit: READY_LIMIT, tls: None, stop };
+        let options = Starting { members, dir, ready_limit: READY_LIMIT, tls: None, stop };
 
         let mut comparison = self.sides.comparison();
-        let complaint = tokio::select! {
-            result = self.run_rounds(&starting, &mut comparison) => match result {
+        let problem = tokio::select! {
+            result = self.run_rounds(&options, &mut comparison) => match result {
                 Ok(0) => None,
                 Ok(count) => Some(format!("problems found: {count}")),
                 Err(failure) => Some(failure.to_string()),
             },
-            () = starting.stop.wait() => Some("stopped early".to_owned()),
+            () = options.stop.wait() => Some("stopped early".to_owned()),
         };
-        Ok((comparison, complaint))
+        Ok((comparison, problem))
     }
 
     /// Returns the number of problems that it has reported. Fails if a server does not start.
-    async fn run_rounds(&self, starting: &Starting, comparison: &mut Comparison) -> Result<usize, Failure> {
+    async fn run_rounds(&self, options: &Starting, comparison: &mut Comparison) -> Result<usize, Failure> {
         let jobs = if self.jobs.is_empty() { Job::value_variants() } else { &self.jobs };
         let templates = self.sides.templates().map(Template::with_default_flags);
         let mut sides: Vec<_> = templates.map(|template| Side { template, shared: None }).collect();
@@ -115,12 +115,14 @@ impl Bystander {
         for round in 0..self.rounds {
             for &job in jobs {
                 if !job.is_read_only() {
-                    sides.iter_mut().for_each(|side| side.shared = None);
+                    for side in &mut sides {
+                        side.shared = None;
+                    }
                 }
 
                 let mut metrics = vec![Vec::new(); sides.len()];
                 for index in self.sides.order(round) {
-                    let measurement = self.run_job(job, &mut sides[index], starting).await?;
+                    let measurement = self.run_job(job, &mut sides[index], options).await?;
 
                     let label = format!("{} on {}", job.name(), comparison.name(index));
                     if !self.quiet {
@@ -139,11 +141,11 @@ impl Bystander {
         Ok(problem_count)
     }
 
-    async fn run_job(&self, job: Job, side: &mut Side, starting: &Starting) -> Result<Measurement, Failure> {
+    async fn run_job(&self, job: Job, side: &mut Side, options: &Starting) -> Result<Measurement, Failure> {
         let is_loaded = side.shared.is_some();
         let cluster = match side.shared.take() {
             Some(cluster) => cluster,
-            None => Cluster::start(&side.template, starting).await?,
+            None => Cluster::start(&side.template, options).await?,
         };
 
         let measurement = measure(job, &cluster, is_loaded, &self.settings).await;

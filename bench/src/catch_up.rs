@@ -31,9 +31,9 @@ const AWAY_LIMIT: Duration = Duration::from_secs(1800);
 /// Ways to take the follower away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Absence {
-    /// Killed, and started again
+    /// Kill the follower, then restart it
     Kill,
-    /// Stopped as by SIGSTOP, and continued
+    /// Suspend the follower with SIGSTOP, then resume it
     Pause,
 }
 
@@ -48,45 +48,51 @@ pub(crate) struct CatchUp {
 impl CatchUp {
     pub(crate) async fn measure(&self, cluster: &mut Cluster, session: &Session) -> Result<Outcome, Failure> {
         if session.endpoints.len() < 3 {
-            return Err(Failure::setup("fewer than 3 members cannot spare one: use --members 3"));
+            return Err(Failure::setup("catch-up requires at least 3 members; use --members 3"));
         }
+
         let leader = cluster.until(POLL, async || status::leader_among(&session.endpoints).await).await?;
         let follower = (leader + 1) % session.endpoints.len();
-        let stay = staying(session, follower);
-        let connections = stay.connect().await?;
+        let remaining = staying(session, follower);
+        let connections = remaining.connect().await?;
 
         let limit = session.load.limit.clone();
-        let before = write(&stay, &connections, "before", limit).await?;
+        let before = write(&remaining, &connections, "before", limit).await?;
+
         self.take_away(cluster, follower).await;
-        let away = Limit { total: Some(self.writes), ..whole(AWAY_LIMIT) };
-        let without = write(&stay, &connections, "without it", away).await?;
-        let missed = without.counts.all().len();
+        let outage_limit = Limit { total: Some(self.writes), ..whole(AWAY_LIMIT) };
+        let degraded = write(&remaining, &connections, "degraded", outage_limit).await?;
+        let missed = degraded.counts.all().len();
 
         self.bring_back(cluster, follower)?;
-        let run = stay.begin("catching up", whole(self.limit));
-        let tasks = run.spawn(putters(&stay, &connections));
-        let following = async {
+        let run = remaining.begin("catching up", whole(self.limit));
+        let tasks = run.spawn(putters(&remaining, &connections));
+        let catching_up = async {
             let caught_up = follow(cluster, session, follower).await;
             run.end();
             caught_up
         };
-        let (during, caught_up) = tokio::join!(run.finish(tasks, async {}), following);
+        let (during, caught_up) = tokio::join!(run.finish(tasks, async {}), catching_up);
         let during = during?;
         let caught_up = caught_up?;
 
         let mut errors = before.counts.errors.clone();
-        errors.merge(without.counts.errors.clone());
-        let rates = [per_second(&before), per_second(&without), per_second(&during)];
-        let mut outcome = Outcome::of_requests(&stay, "catch-up", during);
+        errors.merge(degraded.counts.errors.clone());
+        let rate_before = per_second(&before);
+        let rate_degraded = per_second(&degraded);
+        let rate_during = per_second(&during);
+
+        let mut outcome = Outcome::of_requests(&remaining, "catch-up", during);
         outcome.errors.merge(errors);
         outcome.facts = vec![
             Metric::lower("caught up", "ms", caught_up.as_secs_f64() * 1000.0),
-            Metric::higher("rate kept", "%", 100.0 * rates[2] / rates[0].max(1e-9)),
-            Metric::higher("writes before", "/s", rates[0]),
-            Metric::higher("writes without it", "/s", rates[1]),
+            Metric::higher("rate kept", "%", 100.0 * rate_during / rate_before.max(1e-9)),
+            Metric::higher("writes before", "/s", rate_before),
+            Metric::higher("writes without it", "/s", rate_degraded),
             Metric::neither("missed writes", "", missed as f64),
             Metric::lower("peak RSS of the others", "MiB", self.peak_rss(cluster, follower)?),
         ];
+
         if missed < self.writes && !session.stop.is_set() {
             outcome
                 .violations
@@ -124,10 +130,11 @@ async fn follow(cluster: &mut Cluster, session: &Session, follower: usize) -> Re
     let started = Instant::now();
     let mut others = session.endpoints.clone();
     let follower = others.remove(follower);
+
     let mut applied = VecDeque::new();
-    let behind = async || {
-        applied.push_back((Instant::now(), status::log_end(&others).await?.1));
-        while applied.front().is_some_and(|(at, _)| at.elapsed() > LAG) {
+    let check_caught_up = async || {
+        applied.push_back((Instant::now(), status::log_end(&others).await?.applied_index));
+        while applied.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > LAG) {
             applied.pop_front();
         }
         let target = applied.front().map_or(u64::MAX, |(_, index)| *index);
@@ -136,7 +143,9 @@ async fn follow(cluster: &mut Cluster, session: &Session, follower: usize) -> Re
             index => Err(Failure::wrong(format!("{index} of {target} entries applied"))),
         }
     };
-    let caught_up = cluster.until(POLL, behind).await?;
+    let caught_up = cluster.until(POLL, check_caught_up).await?;
+
+    // Keep the load running long enough to measure its rate.
     tokio::select! {
         () = sleep_until((started + RATE_SPAN_MIN).into()) => {}
         () = session.stop.wait() => {}
@@ -146,11 +155,11 @@ async fn follow(cluster: &mut Cluster, session: &Session, follower: usize) -> Re
 
 /// Returns a session that uses only the other members.
 fn staying(session: &Session, follower: usize) -> Session {
-    let mut stay = session.clone();
-    stay.endpoints.remove(follower);
-    stay.load.connections = connections_for(stay.load.clients, stay.endpoints.len());
-    stay.server_pids = Vec::new();
-    stay
+    let mut remaining = session.clone();
+    remaining.endpoints.remove(follower);
+    remaining.load.connections = connections_for(remaining.load.clients, remaining.endpoints.len());
+    remaining.server_pids = Vec::new();
+    remaining
 }
 
 async fn write(
@@ -166,7 +175,9 @@ async fn write(
 
 fn putters(session: &Session, connections: &[Connection]) -> Vec<Putter> {
     let values = session.values();
-    session.callers(connections, |connection, n| Putter::new(session, connection, n, values.clone(), false))
+    session.callers(connections, |connection, index| {
+        Putter::new(session, connection, index, values.clone(), false)
+    })
 }
 
 fn whole(duration: Duration) -> Limit {

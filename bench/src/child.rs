@@ -34,20 +34,24 @@ impl Process {
     /// Starts the command with its output appended to `log`. It gets its own process group, so that
     /// Ctrl-C at the terminal does not reach it.
     pub(crate) fn start(command: &Command, log: &Path) -> Result<Self, Failure> {
-        let failed = |what: &str, e: std::io::Error| Failure::setup(format!("{what}: {e}"));
-        let out = File::options().create(true).append(true).open(log);
-        let out = out.map_err(|e| failed(&format!("write {}", log.display()), e))?;
-        let err = out.try_clone().map_err(|e| failed("share the log", e))?;
+        let setup_error =
+            |action: &str, error: std::io::Error| Failure::setup(format!("cannot {action}: {error}"));
+        let stdout = File::options().create(true).append(true).open(log);
+        let stdout = stdout.map_err(|error| setup_error(&format!("write {}", log.display()), error))?;
+        let stderr =
+            stdout.try_clone().map_err(|error| setup_error("duplicate the log file handle", error))?;
+
         let mut running = running();
         let child = std::process::Command::new(&command.program)
             .args(&command.arguments)
             .envs(command.settings.iter().cloned())
             .stdin(Stdio::null())
-            .stdout(out)
-            .stderr(err)
+            .stdout(stdout)
+            .stderr(stderr)
             .process_group(0)
             .spawn()
-            .map_err(|e| failed(&format!("start {}", command.program), e))?;
+            .map_err(|error| setup_error(&format!("start {}", command.program), error))?;
+
         running.push(child.id());
         Ok(Self { child })
     }
@@ -76,6 +80,7 @@ impl Process {
         if self.ended().is_some() {
             return;
         }
+
         send(self.child.id(), signal);
         let start = Instant::now();
         while self.ended().is_none() {
@@ -106,7 +111,9 @@ impl Drop for Process {
 pub(crate) fn kill_all() {
     // If the lock is held during a panic, waiting for it could block forever.
     let Ok(running) = RUNNING.try_lock() else { return };
-    running.iter().for_each(|id| send(*id, Signal::KILL));
+    for id in running.iter() {
+        send(*id, Signal::KILL);
+    }
 }
 
 /// Installs a panic hook that kills all children before the panic is reported.
@@ -146,12 +153,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn children_end_when_told_when_dropped_and_when_we_panic() {
+    async fn children_exit_on_signal_drop_and_panic() {
         let log = std::env::temp_dir().join(format!("tenure-bench-child-{}", std::process::id()));
-        let mut told = sleeper(&log);
-        assert!(told.ended().is_none());
-        told.end(Signal::TERM).await;
-        assert!(told.ended().is_some() && is_gone(told.id()));
+        let mut signalled = sleeper(&log);
+        assert!(signalled.ended().is_none());
+        signalled.end(Signal::TERM).await;
+        assert!(signalled.ended().is_some() && is_gone(signalled.id()));
 
         let dropped = sleeper(&log);
         let id = dropped.id();
@@ -160,17 +167,17 @@ mod tests {
         assert!(is_gone(id));
         assert!(!running().contains(&id));
 
-        let mut left = sleeper(&log);
+        let mut orphan = sleeper(&log);
         kill_all_on_panic();
         std::panic::catch_unwind(|| panic!("on purpose")).unwrap_err();
-        while left.ended().is_none() {
+        while orphan.ended().is_none() {
             tokio::task::yield_now().await;
         }
         std::fs::remove_file(&log).unwrap();
     }
 
     #[test]
-    fn a_program_that_does_not_exist_is_named() {
+    fn start_error_names_the_missing_program() {
         let command =
             Command { settings: Vec::new(), program: "/no/such/server".into(), arguments: Vec::new() };
         let failure = Process::start(&command, Path::new("/dev/null")).unwrap_err();

@@ -57,29 +57,31 @@ struct Member {
 
 impl Cluster {
     /// Starts the members and waits until each of them knows a leader and answers reads.
-    pub(crate) async fn start(template: &Template, starting: &Starting) -> Result<Self, Failure> {
+    pub(crate) async fn start(template: &Template, options: &Starting) -> Result<Self, Failure> {
         let mut attempt = 1;
         loop {
-            match Self::start_once(template, starting).await {
+            match Self::start_once(template, options).await {
                 Err(failure) if attempt < START_ATTEMPTS && failure.message.contains("in use") => {
                     attempt += 1
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
 
-    async fn start_once(template: &Template, starting: &Starting) -> Result<Self, Failure> {
-        let scratch = Scratch::new(&starting.dir)?;
-        let mut members = Vec::with_capacity(starting.members);
-        let access = Arc::new(Access::new(starting.tls.clone(), None));
-        for place in places(starting.members, &scratch.path, template.is_tls())? {
-            let endpoint = place.client.parse::<Endpoint>().map_err(Failure::setup)?.with(&access);
-            let command = template.fill(&place);
-            let log = scratch.path.join(format!("{}.log", place.name));
+    async fn start_once(template: &Template, options: &Starting) -> Result<Self, Failure> {
+        let scratch = Scratch::new(&options.dir)?;
+        let mut members = Vec::with_capacity(options.members);
+        let access = Arc::new(Access::new(options.tls.clone(), None));
+
+        for config in places(options.members, &scratch.path, template.is_tls())? {
+            let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with(&access);
+            let command = template.fill(&config);
+            let log = scratch.path.join(format!("{}.log", config.name));
             members.push(Member { process: Process::start(&command, &log)?, command, endpoint, log });
         }
-        let mut cluster = Self { members, starting: starting.clone(), _scratch: scratch };
+
+        let mut cluster = Self { members, starting: options.clone(), _scratch: scratch };
         cluster.ready().await?;
         Ok(cluster)
     }
@@ -93,6 +95,7 @@ impl Cluster {
     pub(crate) async fn add_logins(&mut self) -> Result<(), Failure> {
         let first = self.members[0].endpoint.clone();
         let user = self.until(POLL, async || users::set_up(&first).await).await?;
+
         let access = Arc::new(Access::new(self.starting.tls.clone(), Some(user)));
         for member in &mut self.members {
             member.endpoint = member.endpoint.with(&access);
@@ -111,6 +114,7 @@ impl Cluster {
             member.process.end(signal).await;
             member.endpoint.access.forget_token().await;
         }
+
         let started = Instant::now();
         for number in 0..self.members.len() {
             self.start_again(number)?;
@@ -137,35 +141,37 @@ impl Cluster {
         self.members[number].process.signal(signal);
     }
 
-    /// Repeats `ask` every `pause` until it succeeds. Returns an error if a member ends, the time
+    /// Repeats `operation` every `interval` until it succeeds. Returns an error if a member ends, the time
     /// limit passes, or the run is stopped.
     pub(crate) async fn until<T>(
         &mut self,
-        pause: Duration,
-        mut ask: impl AsyncFnMut() -> Result<T, Failure>,
+        interval: Duration,
+        mut operation: impl AsyncFnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let start = Instant::now();
         loop {
-            let failure = match timeout(ANSWER_LIMIT, ask()).await {
-                Ok(Ok(answer)) => return Ok(answer),
+            let failure = match timeout(ANSWER_LIMIT, operation()).await {
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(failure)) => failure,
-                Err(_) => Failure::unanswered(format!("no answer within {ANSWER_LIMIT:?}")),
+                Err(_) => Failure::unanswered(format!("no response within {ANSWER_LIMIT:?}")),
             };
+
             for member in &mut self.members {
                 if let Some(status) = member.process.ended() {
                     return Err(Failure::setup(format!(
-                        "{} ended ({status}){}",
+                        "{} exited ({status}){}",
                         member.command.program,
                         tail(&member.log)
                     )));
                 }
             }
+
             if start.elapsed() > self.starting.ready_limit || self.starting.stop.is_set() {
                 let program = &self.members[0].command.program;
                 let log = tail(&self.members[0].log);
-                return Err(Failure::setup(format!("{program} did not answer in time: {failure}{log}")));
+                return Err(Failure::setup(format!("timed out waiting for {program}: {failure}{log}")));
             }
-            sleep(pause).await;
+            sleep(interval).await;
         }
     }
 
@@ -181,7 +187,7 @@ impl Cluster {
 /// results would not be realistic.
 pub(crate) fn warn_of_memory(dir: &Path) {
     const TMPFS: rustix::fs::FsWord = 0x0102_1994;
-    if rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS) {
+    if rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == TMPFS) {
         remark(&format!(
             "tenure-bench: {} is in memory, where syncing is free; use --dir on a disk",
             dir.display()
@@ -191,15 +197,17 @@ pub(crate) fn warn_of_memory(dir: &Path) {
 
 /// Chooses ports, names and directories for `count` members.
 fn places(count: usize, scratch: &Path, is_tls: bool) -> Result<Vec<Place>, Failure> {
-    let ports =
-        free_ports(count * 2).map_err(|e| Failure::setup(format!("find free ports on 127.0.0.1: {e}")))?;
+    let ports = free_ports(count * 2)
+        .map_err(|error| Failure::setup(format!("cannot find free ports on 127.0.0.1: {error}")))?;
+
     let url = |port: &u16| format!("http://127.0.0.1:{port}");
     let scheme = if is_tls { "https" } else { "http" };
     let name = |number| if count == 1 { "default".to_owned() } else { format!("m{number}") };
     let (clients, peers) = ports.split_at(count);
     let cluster = peers.iter().enumerate().map(|(number, port)| format!("{}={}", name(number), url(port)));
     let cluster = cluster.collect::<Vec<_>>().join(",");
-    let place = |number: usize| Place {
+
+    let config = |number: usize| Place {
         dir: scratch.join(name(number)).to_string_lossy().into_owned(),
         client: format!("{scheme}://127.0.0.1:{}", clients[number]),
         peer: url(&peers[number]),
@@ -207,14 +215,14 @@ fn places(count: usize, scratch: &Path, is_tls: bool) -> Result<Vec<Place>, Fail
         number,
         cluster: cluster.clone(),
     };
-    Ok((0..count).map(place).collect())
+    Ok((0..count).map(config).collect())
 }
 
 /// Returns different ports that are currently free. All are bound at the same time before they are
 /// released.
 fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    let held: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 /// Returns the end of a log for an error message.
@@ -234,9 +242,11 @@ impl Scratch {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!("tenure-bench-{}-{number}", std::process::id()));
+
         // Fail if the directory exists, because it must not be removed then.
-        std::fs::create_dir(&path)
-            .map_err(|e| Failure::setup(format!("make directory {}: {e}", path.display())))?;
+        std::fs::create_dir(&path).map_err(|error| {
+            Failure::setup(format!("cannot create directory {}: {error}", path.display()))
+        })?;
         Ok(Self { path })
     }
 }
@@ -254,17 +264,17 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_lone_member_is_the_default_and_several_know_each_other() {
-        let alone = places(1, Path::new("/s"), true).unwrap();
-        assert_eq!((alone[0].name.as_str(), alone[0].dir.as_str()), ("default", "/s/default"));
-        assert_eq!(alone[0].cluster, format!("default={}", alone[0].peer));
-        assert!(alone[0].client.starts_with("https:") && alone[0].peer.starts_with("http:"));
+    fn member_configs_have_unique_ports_and_one_peer_list() {
+        let single = places(1, Path::new("/s"), true).unwrap();
+        assert_eq!((single[0].name.as_str(), single[0].dir.as_str()), ("default", "/s/default"));
+        assert_eq!(single[0].cluster, format!("default={}", single[0].peer));
+        assert!(single[0].client.starts_with("https:") && single[0].peer.starts_with("http:"));
 
         let three = places(3, Path::new("/s"), false).unwrap();
-        let ports: BTreeSet<_> = three.iter().flat_map(|place| [&place.client, &place.peer]).collect();
+        let ports: BTreeSet<_> = three.iter().flat_map(|config| [&config.client, &config.peer]).collect();
         assert_eq!(ports.len(), 6);
-        let cluster: Vec<_> = three.iter().map(|place| format!("{}={}", place.name, place.peer)).collect();
-        assert!(three.iter().all(|place| place.cluster == cluster.join(",")));
+        let cluster: Vec<_> = three.iter().map(|config| format!("{}={}", config.name, config.peer)).collect();
+        assert!(three.iter().all(|config| config.cluster == cluster.join(",")));
         assert_eq!((three[2].name.as_str(), three[2].number), ("m2", 2));
     }
 
@@ -273,6 +283,7 @@ mod tests {
         let scratch = Scratch::new(&std::env::temp_dir()).unwrap();
         let path = scratch.path.clone();
         std::fs::write(path.join("file"), "x").unwrap();
+
         drop(scratch);
         assert!(!path.exists());
         assert!(Scratch::new(Path::new("/no/such/parent")).is_err());

@@ -59,17 +59,21 @@ impl FromStr for Template {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut words = split(text)?;
-        let settings_count = words.iter().take_while(|word| setting(word).is_some()).count();
-        let settings = words.drain(..settings_count).filter_map(|word| setting(&word)).collect();
+        let env_count = words.iter().take_while(|word| setting(word).is_some()).count();
+        let env = words.drain(..env_count).filter_map(|word| setting(&word)).collect();
+
         if words.is_empty() {
-            return Err("a program to start is missing".to_owned());
+            return Err("the command line has no program".to_owned());
         }
         for name in words.iter().flat_map(|word| placeholders(word)) {
             if !PLACEHOLDERS.contains(&name) {
-                return Err(format!("{{{name}}} is not known; there are {{{}}}", PLACEHOLDERS.join("} {")));
+                return Err(format!(
+                    "unknown placeholder {{{name}}}; expected one of {{{}}}",
+                    PLACEHOLDERS.join("} {")
+                ));
             }
         }
-        Ok(Self { text: text.to_owned(), settings, words })
+        Ok(Self { text: text.to_owned(), settings: env, words })
     }
 }
 
@@ -100,10 +104,10 @@ impl Template {
         template
     }
 
-    pub(crate) fn fill(&self, place: &Place) -> Command {
-        let mut words = self.words.iter().map(|word| place.fill(word));
+    pub(crate) fn fill(&self, member: &Place) -> Command {
+        let mut words = self.words.iter().map(|word| member.fill(word));
         Command {
-            settings: self.settings.iter().map(|(name, value)| (name.clone(), place.fill(value))).collect(),
+            settings: self.settings.iter().map(|(name, value)| (name.clone(), member.fill(value))).collect(),
             program: words.next().unwrap_or_default(),
             arguments: words.collect(),
         }
@@ -121,47 +125,52 @@ impl Place {
     }
 }
 
-/// Splits a text into words as a shell does, with support for blanks, quotes and backslashes only.
+/// Splits a text into words as a shell does, with support for whitespace, quotes and backslashes
+/// only. `shell_words::split` would change the meaning of existing command lines: it takes `#` for
+/// a comment, and keeps most backslashes inside double quotes.
 fn split(text: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut quote = None;
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (quote, letter) {
-            (Some(open), _) if letter == open => quote = None,
+    let mut characters = text.chars();
+
+    while let Some(character) = characters.next() {
+        match (quote, character) {
+            (Some(open), _) if character == open => quote = None,
             (None, '\'' | '"') => {
-                quote = Some(letter);
+                quote = Some(character);
                 word.get_or_insert_default();
             }
-            (None, _) if letter.is_whitespace() => words.extend(word.take()),
+            (None, _) if character.is_whitespace() => words.extend(word.take()),
             (None | Some('"'), '\\') => {
-                let escaped = letters.next().ok_or("a backslash ends the command line")?;
+                let escaped = characters.next().ok_or("the command line ends with a backslash")?;
                 word.get_or_insert_default().push(escaped);
             }
-            _ => word.get_or_insert_default().push(letter),
+            _ => word.get_or_insert_default().push(character),
         }
     }
+
     words.extend(word);
-    if quote.is_some() { Err("a quote is not closed".to_owned()) } else { Ok(words) }
+    if quote.is_some() { Err("missing closing quote".to_owned()) } else { Ok(words) }
 }
 
 fn setting(word: &str) -> Option<(String, String)> {
     let (name, value) = word.split_once('=')?;
-    let named = !name.is_empty()
+    let is_valid_name = !name.is_empty()
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         && !name.starts_with(|c: char| c.is_ascii_digit());
-    named.then(|| (name.to_owned(), value.to_owned()))
+    is_valid_name.then(|| (name.to_owned(), value.to_owned()))
 }
 
 /// Returns the names in braces. Braces around anything else are ordinary text.
 fn placeholders(word: &str) -> Vec<&str> {
-    let named = |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+    let is_valid_name =
+        |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c == '_');
     word.split('{')
         .skip(1)
         .filter_map(|rest| rest.split_once('}'))
         .map(|(name, _)| name)
-        .filter(named)
+        .filter(is_valid_name)
         .collect()
 }
 
@@ -191,6 +200,7 @@ mod tests {
             ("x'y'z", vec!["xyz"]),
             (" \n ", vec![]),
         ];
+
         for (text, words) in cases {
             assert_eq!(split(text).unwrap(), words, "{text}");
         }
@@ -198,19 +208,20 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_become_the_members_own() {
+    fn fill_substitutes_the_member_values() {
         let text = "GOMAXPROCS=1 /usr/bin/etcd --data-dir {dir}/x --listen-client-urls={client} --initial-cluster {cluster} m{i}";
         let template: Template = text.parse().unwrap();
         assert_eq!((template.program_name().as_str(), template.to_string().as_str()), ("etcd", text));
+
         let command = template.fill(&place());
         assert_eq!(command.settings, [("GOMAXPROCS".to_owned(), "1".to_owned())]);
         assert_eq!(command.program, "/usr/bin/etcd");
-        let wanted = "--data-dir /d/0/x --listen-client-urls=http://127.0.0.1:1 --initial-cluster m0=http://127.0.0.1:2 m0";
-        assert_eq!(command.arguments, wanted.split(' ').collect::<Vec<_>>());
+        let expected = "--data-dir /d/0/x --listen-client-urls=http://127.0.0.1:1 --initial-cluster m0=http://127.0.0.1:2 m0";
+        assert_eq!(command.arguments, expected.split(' ').collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_server_with_a_certificate_has_tls() {
+    fn cert_file_flag_enables_tls() {
         for text in ["etcd --cert-file a.crt --key-file a.key", "etcd --cert-file=a.crt"] {
             assert!(text.parse::<Template>().unwrap().is_tls(), "{text}");
         }

@@ -22,7 +22,7 @@ use crate::stop::Stop;
 const EXAMPLES: &str = "\
 Placeholders: {dir} data directory, {client} client URL, {peer} peer URL, {name} member name, {i} member number,
 {cluster} all members as name=peer,name=peer. Leading NAME=value words are environment variables; there is no shell.
-A server whose command has --cert-file is measured over TLS; it needs --cacert. `tenure secure --hosts 127.0.0.1` makes the files.
+A server whose command has --cert-file is measured over TLS; it needs --cacert. `tenure secure --hosts 127.0.0.1` generates the files.
 
 Example:
   tenure-bench compare --workloads failover,catch-up --members 3 --rounds 3 --a '...' --b '...'
@@ -41,18 +41,18 @@ pub(crate) struct Compare {
     #[command(flatten)]
     tls: TlsFlags,
 
-    /// Servers whose authentication is turned on; the load then logs in
+    /// Enable authentication on these servers and run the load as a user
     #[arg(long, value_enum, value_name = "SIDE")]
     auth: Option<Sides>,
 
     #[command(flatten)]
     plan: Plan,
 
-    /// Share of failed requests above which the exit code is 1
+    /// Fraction of failed requests above which the exit code is 1
     #[arg(long, default_value_t = 0.001)]
     max_error_share: f64,
 
-    /// Threads of the load generator
+    /// Number of load generator threads
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) threads: u32,
 
@@ -78,13 +78,14 @@ impl Compare {
     /// code, if there is one.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
         let mut comparison = self.sides.comparison();
-        let mut complaint = None;
+        let mut problem = None;
         warn_of_memory(&self.plan.dir());
+
         for round in 0..self.plan.rounds {
-            for cell in self.plan.cells() {
+            for case in self.plan.cells() {
                 let started = self.start(&stop).await;
                 let measured = match started {
-                    Ok(mut sides) => self.measure(cell, round, &mut sides, &stop, &mut comparison).await,
+                    Ok(mut sides) => self.measure(case, round, &mut sides, &stop, &mut comparison).await,
                     Err(_) if stop.is_set() => Ok(None),
                     // A server that does not start now will not start later either, so the results
                     // so far are returned.
@@ -93,21 +94,23 @@ impl Compare {
                 if stop.is_set() {
                     return Ok((comparison, Some("stopped early".to_owned())));
                 }
-                let failed = |failure: Failure| Some(format!("{}: {failure}", cell.label()));
-                if let Some(text) = measured.unwrap_or_else(failed) {
+
+                let describe = |failure: Failure| Some(format!("{}: {failure}", case.label()));
+                if let Some(text) = measured.unwrap_or_else(describe) {
                     remark(&format!("tenure-bench: {text}"));
-                    complaint = Some(text);
+                    problem = Some(text);
                 }
             }
         }
-        Ok((comparison, complaint))
+        Ok((comparison, problem))
     }
 
     async fn start(&self, stop: &Stop) -> Result<Vec<Cluster>, Failure> {
-        let starting = self.plan.starting(self.tls.read().map_err(Failure::setup)?, stop);
+        let options = self.plan.starting(self.tls.read().map_err(Failure::setup)?, stop);
+
         let mut clusters = Vec::new();
         for (number, template) in self.sides.templates().enumerate() {
-            let mut cluster = Cluster::start(template, &starting).await?;
+            let mut cluster = Cluster::start(template, &options).await?;
             if self.auth.is_some_and(|sides| sides.has(number)) {
                 cluster.add_logins().await?;
             }
@@ -118,37 +121,39 @@ impl Compare {
 
     async fn measure(
         &self,
-        cell: Cell,
+        case: Cell,
         round: u32,
         sides: &mut [Cluster],
         stop: &Stop,
         comparison: &mut Comparison,
     ) -> Result<Option<String>, Failure> {
         let mut outcomes = Vec::new();
-        let mut complaint = None;
+        let mut problem = None;
         for side in self.sides.order(round) {
-            let outcome = self.plan.measure(cell, &mut sides[side], stop).await?;
+            let outcome = self.plan.measure(case, &mut sides[side], stop).await?;
             let name = comparison.name(side);
             if !self.plan.quiet {
                 remark(&format!(
                     "round {}/{}  {}  {name}: {}",
                     round + 1,
                     self.plan.rounds,
-                    cell.label(),
+                    case.label(),
                     summary(&outcome.metrics())
                 ));
             }
+
             if stop.is_set() {
                 return Ok(None);
             }
             if let Some(text) = outcome.complaint(self.max_error_share) {
-                complaint = Some(format!("{} on {name}: {text}", cell.label()));
+                problem = Some(format!("{} on {name}: {text}", case.label()));
             }
             outcomes.push((side, outcome));
         }
+
         outcomes.sort_by_key(|(side, _)| *side);
-        comparison.add(cell.clients, &outcomes.into_iter().map(|(_, outcome)| outcome).collect::<Vec<_>>());
-        Ok(complaint)
+        comparison.add(case.clients, &outcomes.into_iter().map(|(_, outcome)| outcome).collect::<Vec<_>>());
+        Ok(problem)
     }
 }
 
@@ -160,23 +165,23 @@ mod tests {
     use crate::flags::{Command, Comparing, Flags};
     use clap::Parser;
 
-    fn compare(more: &[&str]) -> Box<Compare> {
+    fn compare(extra_args: &[&str]) -> Box<Compare> {
         let base = ["tenure-bench", "compare", "--a", "etcd --data-dir {dir}", "--b", "/x/tenured {client}"];
-        match Flags::try_parse_from(base.iter().chain(more)).unwrap().command {
+        match Flags::try_parse_from(base.iter().chain(extra_args)).unwrap().command {
             Command::Comparing(Comparing::Compare(compare)) => compare,
             _ => panic!("compare was parsed as something else"),
         }
     }
 
     #[test]
-    fn the_output_is_a_table_unless_asked_otherwise() {
+    fn output_format_defaults_to_text() {
         assert_eq!(compare(&[]).output.format(), Format::Text);
         assert_eq!(compare(&["--markdown"]).output.format(), Format::Markdown);
         assert_eq!(compare(&["--json"]).output.format(), Format::Json);
     }
 
     #[test]
-    fn authentication_is_off_unless_asked_for() {
+    fn auth_flag_selects_sides_and_defaults_to_none() {
         assert_eq!(compare(&[]).auth, None);
         let sides = |name: &str| compare(&["--auth", name]).auth.unwrap();
         assert_eq!(

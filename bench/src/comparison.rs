@@ -72,27 +72,30 @@ impl Comparison {
     /// Adds the metrics of one round, one list per side.
     pub(crate) fn add_metrics(&mut self, workload: &str, clients: usize, sides: &[Vec<Metric>]) {
         let Some((a, others)) = sides.split_first() else { return };
-        let theirs = others.first();
-        for mine in a {
-            let other = theirs.map(|theirs| theirs.iter().find(|other| other.name == mine.name));
+
+        for metric in a {
+            let other = others.first().and_then(|b| b.iter().find(|other| other.name == metric.name));
             // A metric that only one of two sides has cannot be compared.
-            let Some(other) = other.map_or(Some(None), |other| other.map(Some)) else { continue };
-            let same =
-                |row: &Row| row.workload == workload && row.clients == clients && row.metric == mine.name;
-            let at = self.rows.iter().position(same).unwrap_or_else(|| {
+            if other.is_none() && !others.is_empty() {
+                continue;
+            }
+
+            let is_same =
+                |row: &Row| row.workload == workload && row.clients == clients && row.metric == metric.name;
+            let index = self.rows.iter().position(is_same).unwrap_or_else(|| {
                 self.rows.push(Row {
                     workload: workload.to_owned(),
                     clients,
-                    metric: mine.name,
-                    unit: mine.unit,
-                    better: mine.better,
+                    metric: metric.name,
+                    unit: metric.unit,
+                    better: metric.better,
                     a: Vec::new(),
                     b: Vec::new(),
                 });
                 self.rows.len() - 1
             });
-            self.rows[at].a.push(mine.value);
-            self.rows[at].b.extend(other.map(|other| other.value));
+            self.rows[index].a.push(metric.value);
+            self.rows[index].b.extend(other.map(|other| other.value));
         }
     }
 
@@ -118,10 +121,11 @@ impl Comparison {
         let [a, b] = &self.names[..] else { return self.table_of_one() };
         let headers = ["workload", "clients", "metric", a, b, "B/A", "spread", "better", "rounds"];
         let mut table = Table::new(3, &headers);
+
         for row in self.rows.iter().filter(|row| row.tells_something()) {
             let ratios = row.ratios();
             let spread = match (ratios.first(), ratios.last()) {
-                (Some(least), Some(most)) => format!("{least:.2}-{most:.2}"),
+                (Some(min), Some(max)) => format!("{min:.2}-{max:.2}"),
                 _ => String::new(),
             };
             table.row(vec![
@@ -142,15 +146,16 @@ impl Comparison {
     fn table_of_one(&self) -> Table {
         let name = self.names.first().map(String::as_str).unwrap_or_default();
         let mut table = Table::new(3, &["workload", "clients", "metric", name, "spread", "rounds"]);
+
         for row in &self.rows {
-            let least = row.a.iter().copied().reduce(f64::min);
-            let most = row.a.iter().copied().reduce(f64::max);
+            let min = row.a.iter().copied().reduce(f64::min);
+            let max = row.a.iter().copied().reduce(f64::max);
             table.row(vec![
                 row.workload.clone(),
                 row.clients.to_string(),
                 format!("{} {}", row.metric, row.unit).trim_end().to_owned(),
                 median(&row.a).map(number).unwrap_or_default(),
-                format!("{}-{}", number(least.unwrap_or_default()), number(most.unwrap_or_default())),
+                format!("{}-{}", number(min.unwrap_or_default()), number(max.unwrap_or_default())),
                 row.a.len().to_string(),
             ]);
         }
@@ -159,6 +164,7 @@ impl Comparison {
 
     fn json(&self) -> String {
         let mut value = serde_json::to_value(self).expect("plain numbers and strings are JSON");
+
         for (row, object) in self.rows.iter().zip(value["rows"].as_array_mut().into_iter().flatten()) {
             let ratios = row.ratios();
             object["median_a"] = median(&row.a).into();
@@ -191,8 +197,9 @@ impl Row {
         if ratios.len() < ROUNDS_TO_WIN {
             return None;
         }
-        let b_is_higher = ratios.first().is_some_and(|least| *least > 1.0);
-        let a_is_higher = ratios.last().is_some_and(|most| *most < 1.0);
+
+        let b_is_higher = ratios.first().is_some_and(|min| *min > 1.0);
+        let a_is_higher = ratios.last().is_some_and(|max| *max < 1.0);
         match (self.better, a_is_higher, b_is_higher) {
             (Better::Higher, true, _) | (Better::Lower, _, true) => Some(0),
             (Better::Higher, _, true) | (Better::Lower, true, _) => Some(1),
@@ -224,7 +231,9 @@ mod tests {
             vec!["etcd".into(), "tenured".into()],
             vec!["etcd  {dir}".into(), "tenured {dir}".into()],
         );
-        rounds.iter().for_each(|(a, b)| comparison.add(64, &[outcome(*a), outcome(*b)]));
+        for (a, b) in rounds {
+            comparison.add(64, &[outcome(*a), outcome(*b)]);
+        }
         comparison
     }
 
@@ -233,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_of_odd_and_even_counts() {
+    fn median_handles_odd_and_even_counts() {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[3.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), Some(2.5));
@@ -249,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_winner_won_every_round_and_lower_is_better_where_it_is() {
+    fn winner_must_be_better_in_every_round() {
         let better = compared(&[(100, 200), (100, 150), (100, 110)]);
         let throughput = row(&better, "throughput");
         assert_eq!(throughput.winner(&throughput.ratios()), Some(1));
@@ -265,25 +274,27 @@ mod tests {
     }
 
     #[test]
-    fn sides_of_the_same_name_are_told_apart() {
+    fn sides_with_equal_names_get_suffixes() {
         let same = Comparison::new(vec!["etcd".into(), "etcd".into()], vec![String::new(); 2]);
         assert_eq!(same.names, ["etcd-A", "etcd-B"]);
     }
 
     #[test]
-    fn one_side_alone_is_shown_without_ratios() {
-        let mut alone = Comparison::new(vec!["etcd".into()], vec!["etcd {dir}".into()]);
-        alone.add(64, &[outcome(100)]);
-        alone.add(64, &[outcome(300)]);
-        let text = alone.show(Format::Text);
+    fn single_side_is_rendered_without_ratios() {
+        let mut single = Comparison::new(vec!["etcd".into()], vec!["etcd {dir}".into()]);
+        single.add(64, &[outcome(100)]);
+        single.add(64, &[outcome(300)]);
+
+        let text = single.show(Format::Text);
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         let cells: Vec<_> = line.split_whitespace().collect();
         assert_eq!(cells, ["put", "64", "throughput", "/s", "100", "50-150", "2"]);
     }
 
     #[test]
-    fn every_format_has_the_numbers() {
+    fn every_format_contains_the_results() {
         let comparison = compared(&[(100, 200)]);
+
         let text = comparison.show(Format::Text);
         assert!(text.starts_with("A = etcd: `etcd {dir}`\nB = tenured: `tenured {dir}`\n"), "{text}");
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
@@ -291,7 +302,9 @@ mod tests {
             line.split_whitespace().collect::<Vec<_>>(),
             ["put", "64", "throughput", "/s", "50", "100", "2.00", "2.00-2.00", "1"]
         );
+
         assert!(comparison.show(Format::Markdown).contains("| put      | 64      | throughput /s"));
+
         let json: serde_json::Value = serde_json::from_str(&comparison.show(Format::Json)).unwrap();
         assert_eq!(json["rows"][0]["ratio"], 2.0);
         assert_eq!(json["rows"][0]["a"], serde_json::json!([50.0]));

@@ -17,7 +17,7 @@ pub(crate) struct Data {
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) keys: u64,
 
-    /// Bytes of a key
+    /// Key size in bytes
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub(crate) key_size: u32,
 
@@ -25,11 +25,11 @@ pub(crate) struct Data {
     #[arg(long, default_value = "bench/")]
     pub(crate) key_prefix: String,
 
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=100_000_000))]
     pub(crate) value_size: u32,
 
-    /// Chooses the random keys and values
+    /// Seed for the random keys and values
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
 }
@@ -77,8 +77,8 @@ impl Keys {
         self.numbered(number % self.count)
     }
 
-    pub(crate) fn random(&self, random: &mut SmallRng) -> Bytes {
-        self.numbered(random.random_range(0..self.count))
+    pub(crate) fn random(&self, rng: &mut SmallRng) -> Bytes {
+        self.numbered(rng.random_range(0..self.count))
     }
 
     /// Returns the first key and the range end that covers all keys.
@@ -88,9 +88,10 @@ impl Keys {
 
     /// Returns a range of `span` consecutive keys, as its first key and its end. It starts at a
     /// random multiple of `span`.
-    pub(crate) fn random_span(&self, span: u64, random: &mut SmallRng) -> (Bytes, Bytes) {
-        let first = random.random_range(0..(self.count / span).max(1)) * span;
+    pub(crate) fn random_span(&self, span: u64, rng: &mut SmallRng) -> (Bytes, Bytes) {
+        let first = rng.random_range(0..(self.count / span).max(1)) * span;
         let last = (first + span).min(self.count) - 1;
+
         // The end is exclusive. The last key followed by a zero byte is the next possible key.
         let mut end = self.numbered(last).to_vec();
         end.push(0);
@@ -101,6 +102,7 @@ impl Keys {
         let mut key = Vec::with_capacity(self.prefix.len() + self.digits);
         key.extend_from_slice(self.prefix.as_bytes());
         key.resize(self.prefix.len() + self.digits, b'0');
+
         let mut rest = number;
         for digit in key.iter_mut().rev().take(self.digits) {
             *digit = b'0' + (rest % 10) as u8;
@@ -112,9 +114,11 @@ impl Keys {
 
 /// Returns the smallest key after all keys with this prefix, or `\0` (no end) if there is none.
 fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(at) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::from_static(b"\0") };
-    let mut end = prefix[..=at].to_vec();
-    end[at] += 1;
+    let Some(offset) = prefix.iter().rposition(|byte| *byte < u8::MAX) else {
+        return Bytes::from_static(b"\0");
+    };
+    let mut end = prefix[..=offset].to_vec();
+    end[offset] += 1;
     end.into()
 }
 
@@ -126,15 +130,15 @@ pub(crate) struct Values {
 }
 
 impl Values {
-    pub(crate) fn new(size: usize, random: &mut SmallRng) -> Self {
+    pub(crate) fn new(size: usize, rng: &mut SmallRng) -> Self {
         let mut pool = vec![0; POOL_BYTES + size];
-        random.fill_bytes(&mut pool);
+        rng.fill_bytes(&mut pool);
         Self { pool: pool.into(), size }
     }
 
-    pub(crate) fn random(&self, random: &mut SmallRng) -> Bytes {
-        let at = random.random_range(0..POOL_BYTES);
-        self.pool.slice(at..at + self.size)
+    pub(crate) fn random(&self, rng: &mut SmallRng) -> Bytes {
+        let offset = rng.random_range(0..POOL_BYTES);
+        self.pool.slice(offset..offset + self.size)
     }
 }
 
@@ -145,15 +149,17 @@ mod tests {
     use rand::SeedableRng;
 
     #[test]
-    fn keys_have_the_length_asked_for_and_keep_order() {
+    fn keys_have_fixed_length_and_round_trip() {
         let keys = Keys::new("bench/", 16, 1000).unwrap();
         assert_eq!(keys.key(7), "bench/0000000007");
         assert_eq!(keys.key(1007), "bench/0000000007");
         assert_eq!(keys.all(), ("bench/0000000000".into(), "bench0".into()));
+
         assert_eq!(keys.number_of(b"bench/0000000007"), Some(7));
         for other in ["bench/0000001000", "bench/7", "other/0000000007", "bench/000000000x"] {
             assert_eq!(keys.number_of(other.as_bytes()), None, "{other}");
         }
+
         assert_eq!(keys.resized(10_000).map(|keys| keys.key(9999)), Ok("bench/0000009999".into()));
         assert!(Keys::new("bench/", 9, 1000).is_ok());
         assert!(Keys::new("bench/", 8, 1000).is_err());
@@ -161,33 +167,36 @@ mod tests {
     }
 
     #[test]
-    fn a_span_holds_exactly_its_keys() {
+    fn random_span_covers_the_requested_key_count() {
         let keys = Keys::new("k", 5, 1000).unwrap();
-        let mut random = SmallRng::seed_from_u64(1);
+        let mut rng = SmallRng::seed_from_u64(1);
         for _ in 0..100 {
-            let (first, end) = keys.random_span(10, &mut random);
-            let inside = (0..1000).map(|n| keys.key(n)).filter(|key| (&first..&end).contains(&key)).count();
+            let (first, end) = keys.random_span(10, &mut rng);
+            let inside =
+                (0..1000).map(|index| keys.key(index)).filter(|key| (&first..&end).contains(&key)).count();
             assert_eq!(inside, 10);
         }
-        let (first, _) = keys.random_span(5000, &mut random);
+
+        let (first, _) = keys.random_span(5000, &mut rng);
         assert_eq!(first, "k0000");
     }
 
     #[test]
-    fn the_end_of_a_prefix_is_above_all_its_keys() {
+    fn prefix_end_sorts_after_all_keys_with_the_prefix() {
         assert_eq!(prefix_end(b"a\xff"), "b");
         assert_eq!(prefix_end(b"\xff"), "\0");
         assert_eq!(prefix_end(b""), "\0");
     }
 
     #[test]
-    fn values_are_as_long_as_asked_and_differ() {
-        let mut random = SmallRng::seed_from_u64(1);
-        let values = Values::new(256, &mut random);
-        let one = values.random(&mut random);
-        let two = values.random(&mut random);
-        assert_eq!((one.len(), two.len()), (256, 256));
-        assert_ne!(one, two);
-        assert_eq!(Values::new(0, &mut random).random(&mut random).len(), 0);
+    fn values_have_the_requested_size_and_differ() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let values = Values::new(256, &mut rng);
+        let first = values.random(&mut rng);
+        let second = values.random(&mut rng);
+
+        assert_eq!((first.len(), second.len()), (256, 256));
+        assert_ne!(first, second);
+        assert_eq!(Values::new(0, &mut rng).random(&mut rng).len(), 0);
     }
 }

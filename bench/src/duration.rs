@@ -7,7 +7,10 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Parses a duration such as `500ms`, `5s` or `1h30m`. The maximum is 24 hours.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let duration = tenure_units::duration(text)?;
-    if duration > DURATION_MAX { Err("at most 24h".to_owned()) } else { Ok(duration) }
+    if duration > DURATION_MAX {
+        return Err(format!("duration must be at most 24h, got {text}"));
+    }
+    Ok(duration)
 }
 
 #[cfg(test)]

@@ -51,19 +51,22 @@ struct Round {
 impl Failover {
     pub(crate) async fn measure(&self, cluster: &mut Cluster, session: &Session) -> Result<Outcome, Failure> {
         if session.endpoints.len() < 3 {
-            return Err(Failure::setup("fewer than 3 members cannot spare one: use --members 3"));
+            return Err(Failure::setup("failover requires at least 3 members; use --members 3"));
         }
+
         let meter = Meter::begin(Instant::now(), &[])?;
-        let ledger = Arc::new(Mutex::new(Ledger::new(session.endpoints.len())));
-        let probes = probe::start(session, self.rate, &ledger);
+        let stats = Arc::new(Mutex::new(Ledger::new(session.endpoints.len())));
+        let probes = probe::start(session, self.rate, &stats);
         let bar = session.progress.start("failover", Some(self.rounds.into()), Duration::ZERO);
+
         let mut rounds = Vec::new();
         while rounds.len() < self.rounds as usize && !session.stop.is_set() {
-            rounds.push(self.round(cluster, session, &ledger).await?);
+            rounds.push(self.round(cluster, session, &stats).await?);
             bar.add(1);
         }
         drop((bar, probes));
-        let counts = locked(&ledger).take_counts();
+
+        let counts = locked(&stats).take_counts();
         let failed = counts.errors.total();
         let mut outcome = Outcome::of_requests(session, "failover", Measured { counts, span: meter.end()? });
         // Calls to a killed member are expected to fail.
@@ -80,41 +83,43 @@ impl Failover {
         &self,
         cluster: &mut Cluster,
         session: &Session,
-        ledger: &Mutex<Ledger>,
+        stats: &Mutex<Ledger>,
     ) -> Result<Round, Failure> {
         let all: Vec<_> = (0..session.endpoints.len()).collect();
-        self.served(ledger, &all, Instant::now()).await?;
+        self.served(stats, &all, Instant::now()).await?;
         let leader = cluster.until(POLL, async || status::leader_among(&session.endpoints).await).await?;
         let survivors: Vec<_> = all.into_iter().filter(|member| *member != leader).collect();
 
-        locked(ledger).forget_gaps();
+        locked(stats).forget_gaps();
         cluster.end(leader, Signal::KILL).await;
-        self.served(ledger, &survivors, Instant::now()).await?;
+        self.served(stats, &survivors, Instant::now()).await?;
         tokio::select! {
             () = sleep(AFTERWARDS) => {}
             () = session.stop.wait() => {}
         }
-        let (away, slowest) = {
-            let ledger = locked(ledger);
+
+        let (outage, slowest) = {
+            let stats = locked(stats);
             let now = Instant::now();
-            (ledger.longest_anywhere(now), ledger.longest_of(&survivors, now))
+            (stats.longest_anywhere(now), stats.longest_of(&survivors, now))
         };
 
-        let (_, target) = status::log_end(&session.endpoints).await?;
+        let target = status::log_end(&session.endpoints).await?.applied_index;
         let started = cluster.start_again(leader)?;
-        let returned = session.endpoints[leader].clone();
-        let behind = async || match status::of(&returned).await?.raft_applied_index {
+        let restarted = session.endpoints[leader].clone();
+        let check_caught_up = async || match status::of(&restarted).await?.raft_applied_index {
             applied if applied >= target => Ok(()),
             applied => Err(Failure::wrong(format!("{applied} of {target} entries applied"))),
         };
-        cluster.until(POLL, behind).await?;
-        Ok(Round { away: away.map(ms), slowest: slowest.map(ms), back: ms(started.elapsed()) })
+        cluster.until(POLL, check_caught_up).await?;
+
+        Ok(Round { away: outage.map(ms), slowest: slowest.map(ms), back: ms(started.elapsed()) })
     }
 
     /// Waits until each of the members has answered a put and a get that were sent after `since`.
-    async fn served(&self, ledger: &Mutex<Ledger>, members: &[usize], since: Instant) -> Result<(), Failure> {
+    async fn served(&self, stats: &Mutex<Ledger>, members: &[usize], since: Instant) -> Result<(), Failure> {
         loop {
-            let missing = locked(ledger).unserved(members, since);
+            let missing = locked(stats).unserved(members, since);
             let Some(missing) = missing else { return Ok(()) };
             if since.elapsed() > self.limit {
                 return Err(Failure::unanswered(format!("{missing} for {:?}", self.limit)));
@@ -129,26 +134,28 @@ fn facts(rounds: &[Round]) -> Vec<Metric> {
         ["put away, median", "put away, worst", "put away at the slowest member, median"],
         ["get away, median", "get away, worst", "get away at the slowest member, median"],
     ];
-    let middle = |values: Vec<f64>| median(&values).unwrap_or_default();
-    let mut facts = vec![Metric::neither("leaders killed", "", rounds.len() as f64)];
-    for (kind, [usual, worst, slowest]) in names.into_iter().enumerate() {
-        let away: Vec<_> = rounds.iter().map(|round| round.away[kind]).collect();
-        facts.push(Metric::lower(usual, "ms", middle(away.clone())));
-        facts.push(Metric::lower(worst, "ms", away.into_iter().fold(0.0, f64::max)));
-        let slow = rounds.iter().map(|round| round.slowest[kind]).collect();
-        facts.push(Metric::lower(slowest, "ms", middle(slow)));
+    let median_of = |values: Vec<f64>| median(&values).unwrap_or_default();
+
+    let mut metrics = vec![Metric::neither("leaders killed", "", rounds.len() as f64)];
+    for (kind, [median_name, worst_name, slowest_name]) in names.into_iter().enumerate() {
+        let outage: Vec<_> = rounds.iter().map(|round| round.away[kind]).collect();
+        metrics.push(Metric::lower(median_name, "ms", median_of(outage.clone())));
+        metrics.push(Metric::lower(worst_name, "ms", outage.into_iter().fold(0.0, f64::max)));
+        let slowest_outages = rounds.iter().map(|round| round.slowest[kind]).collect();
+        metrics.push(Metric::lower(slowest_name, "ms", median_of(slowest_outages)));
     }
-    let back = rounds.iter().map(|round| round.back).collect();
-    facts.push(Metric::lower("back and caught up, median", "ms", middle(back)));
-    facts
+
+    let recoveries = rounds.iter().map(|round| round.back).collect();
+    metrics.push(Metric::lower("back and caught up, median", "ms", median_of(recoveries)));
+    metrics
 }
 
 fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
 
-fn locked(ledger: &Mutex<Ledger>) -> MutexGuard<'_, Ledger> {
-    ledger.lock().expect("nothing panics while noting an answer")
+fn locked(stats: &Mutex<Ledger>) -> MutexGuard<'_, Ledger> {
+    stats.lock().expect("the mutex is not poisoned")
 }
 
 #[cfg(test)]
@@ -156,10 +163,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_round_is_shown_beside_the_usual_one() {
+    fn metrics_report_the_median_and_the_worst_round() {
         let round = |put, get| Round { away: [put, get], slowest: [put + 1.0, get + 1.0], back: 50.0 };
-        let facts = facts(&[round(900.0, 1.0), round(1200.0, 2.0), round(5000.0, 3.0)]);
-        let value = |name| facts.iter().find(|fact| fact.name == name).map(|fact| fact.value);
+        let metrics = facts(&[round(900.0, 1.0), round(1200.0, 2.0), round(5000.0, 3.0)]);
+        let value = |name| metrics.iter().find(|metric| metric.name == name).map(|metric| metric.value);
+
         assert_eq!(value("put away, median"), Some(1200.0));
         assert_eq!(value("put away, worst"), Some(5000.0));
         assert_eq!(value("get away at the slowest member, median"), Some(3.0));

@@ -3,6 +3,7 @@
 //! Reports count failures by `code`, so there is only a small fixed set of codes. The message is an
 //! example.
 
+use percent_encoding::percent_decode_str;
 use tenure_proto::GRPC_CODES;
 
 /// A failed call. If it was a write, it may have been applied nevertheless.
@@ -17,10 +18,10 @@ pub(crate) const DISCONNECTED: &str = "Disconnected";
 pub(crate) const UNANSWERED: &str = "Unanswered";
 
 impl Failure {
-    /// Creates a failure from the server's `grpc-status` and `grpc-message`.
+    /// Creates a failure from the server's `grpc-status` and percent-encoded `grpc-message`.
     pub(crate) fn status(number: &str, message: &str) -> Self {
-        let name = number.parse::<usize>().ok().and_then(|n| GRPC_CODES.get(n)).unwrap_or(&"Unknown");
-        Self { code: name, message: unescaped(message) }
+        let name = number.parse::<usize>().ok().and_then(|index| GRPC_CODES.get(index)).unwrap_or(&"Unknown");
+        Self { code: name, message: percent_decode_str(message).decode_utf8_lossy().into_owned() }
     }
 
     /// Creates a failure for a lost connection. No more responses will arrive on it.
@@ -59,26 +60,12 @@ impl Failure {
     }
 }
 
-/// Decodes a gRPC message, which is percent-encoded. Some servers encode even blanks. Invalid
-/// escapes are kept unchanged.
-fn unescaped(message: &str) -> String {
-    let mut bytes = Vec::with_capacity(message.len());
-    let mut rest = message.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        let hex = after.first_chunk::<2>().filter(|_| *first == b'%');
-        let byte = hex.and_then(|hex| u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
-        bytes.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &after[2..] } else { after };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_unescaped() {
+    fn status_message_is_percent_decoded() {
         for (wire, text) in
             [("no%20leader", "no leader"), ("100%", "100%"), ("%zz%2", "%zz%2"), ("%C3%BC", "ü")]
         {

@@ -40,7 +40,7 @@ Examples:
   tenure-bench bystander --a etcd --b tenured --jobs list,delete-prefix
   tenure-bench compare --help";
 
-/// Drives an etcd v3 endpoint and reports throughput, latency, and what both cost the server.
+/// Generates load on an etcd v3 endpoint and reports throughput, latency, and server CPU and memory.
 #[derive(Parser)]
 #[command(name = "tenure-bench", version, after_help = EXAMPLES)]
 pub(crate) struct Flags {
@@ -54,27 +54,27 @@ pub(crate) enum Command {
     Put(Single<put::Put>),
     /// Read one or several keys
     Range(Single<range::Range>),
-    /// Compare-and-swap keys, each client its own or all the same
+    /// Compare-and-swap per-client or shared keys
     Txn(Single<txn::Txn>),
     /// Grant leases and revoke them
     Lease(Single<lease::Lease>),
     /// Renew many leases over few streams
     Keepalive(Single<keepalive::Keepalive>),
-    /// Deliver each put to many watchers, and see that none is lost
+    /// Deliver each put to many watchers and verify that no event is lost
     Watch(Single<watch::Watch>),
-    /// Let leases expire, and see that none goes early and how late the last goes
+    /// Let leases expire, verify that none expires early, and measure the delay
     Expiry(Single<expiry::Expiry>),
-    /// Let very many leases expire together, and see what others feel of it
+    /// Expire many leases at once and measure the effect on other clients
     MassExpiry(Single<mass_expiry::MassExpiry>),
     /// Register instances, and send their heartbeats
     Registry(Single<registry::Registry>),
-    /// Take locks and give them back, each client its own, or all the same few
+    /// Acquire and release per-client or shared locks
     Lock(Single<lock::Lock>),
-    /// Hold idle leases or watchers, and see what each costs in memory
+    /// Hold idle leases or watchers and measure the memory per object
     Idle(Single<idle::Idle>),
     /// Write each key of the key space once
     Load(Single<load::Load>),
-    /// Log in as many users, whose passwords are slow to compare
+    /// Authenticate as many different users, to measure password verification
     Login(Single<login::Login>),
     #[command(flatten)]
     Comparing(Comparing),
@@ -107,15 +107,15 @@ pub(crate) struct Common {
     #[command(flatten)]
     access: AccessFlags,
 
-    /// Concurrent callers
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
 
-    /// HTTP/2 connections the callers share [default: one for 16 clients, as many to each endpoint]
+    /// Number of HTTP/2 connections [default: one per 16 clients, equally many per endpoint]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: Option<u32>,
 
-    /// Requests after which the run ends
+    /// Stop after this many requests
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     total: Option<u64>,
 
@@ -123,26 +123,26 @@ pub(crate) struct Common {
     #[arg(long, value_parser = duration)]
     duration: Option<Duration>,
 
-    /// Send for so long before measuring
+    /// Warm-up time, which is not measured
     #[arg(long, default_value = "0s", value_parser = duration)]
     warmup: Duration,
 
-    /// Requests per second over all clients; latency then counts from when a request was due
+    /// Requests per second across all clients; latency is measured from the scheduled time
     #[arg(long, value_parser = rate)]
     rate: Option<f64>,
 
     #[command(flatten)]
     pub(crate) data: Data,
 
-    /// Process of the server, to measure its CPU time and memory; may be repeated, numbers are summed
+    /// PID of the server, to measure its CPU time and memory; if repeated, the values are summed
     #[arg(long, value_delimiter = ',')]
     server_pid: Vec<u32>,
 
-    /// Share of failed requests above which the exit code is 1
+    /// Fraction of failed requests above which the exit code is 1
     #[arg(long, default_value_t = 0.001)]
     pub(crate) max_error_share: f64,
 
-    /// Threads of the load generator
+    /// Number of load generator threads
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) threads: u32,
 
@@ -150,7 +150,7 @@ pub(crate) struct Common {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// No progress bar
+    /// Hide the progress bar
     #[arg(long)]
     quiet: bool,
 }
@@ -158,18 +158,19 @@ pub(crate) struct Common {
 impl Common {
     pub(crate) fn session(&self, stop: Stop) -> Result<Session, String> {
         let clients = self.clients as usize;
-        let default = if self.total.is_some() { DURATION_WITH_TOTAL } else { DURATION_DEFAULT };
+        let default_duration = if self.total.is_some() { DURATION_WITH_TOTAL } else { DURATION_DEFAULT };
         let access = Arc::new(self.access.read()?);
+
         Ok(Session {
             endpoints: self.endpoints.iter().map(|endpoint| endpoint.with(&access)).collect(),
             load: Load {
                 clients,
                 connections: self
                     .connections
-                    .map_or_else(|| connections_for(clients, self.endpoints.len()), |n| n as usize),
+                    .map_or_else(|| connections_for(clients, self.endpoints.len()), |count| count as usize),
                 limit: Limit {
                     total: self.total,
-                    duration: self.duration.unwrap_or(default),
+                    duration: self.duration.unwrap_or(default_duration),
                     warmup: self.warmup,
                     rate: self.rate,
                 },
@@ -210,7 +211,7 @@ impl Command {
 fn rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(rate) if rate > 0.0 && rate <= 1e9 => Ok(rate),
-        _ => Err("a number above 0".to_owned()),
+        _ => Err("rate must be a number greater than 0 and at most 1e9".to_owned()),
     }
 }
 
@@ -221,7 +222,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_flags_are_consistent() {
+    fn flag_definitions_are_consistent() {
         Flags::command().debug_assert();
     }
 
@@ -254,6 +255,7 @@ mod tests {
             let (common, _) = flags.command.into_single().ok().unwrap();
             assert_eq!((common.clients, common.data.value_size), (64, 256));
         }
+
         assert!(Flags::try_parse_from(["tenure-bench", "put", "--clients", "0"]).is_err());
         assert!(Flags::try_parse_from(["tenure-bench", "put", "--endpoints", "x"]).is_err());
     }

@@ -41,7 +41,7 @@ const PREFIX_BYTES: usize = 5;
 /// Longest accepted message. A longer one indicates a corrupt stream.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
-/// A server's address, `host:port` with or without a scheme, and what the server asks for.
+/// A server's address, `host:port` with or without a scheme, and its TLS settings and credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     authority: Authority,
@@ -61,10 +61,11 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, String> {
         let tls = text.strip_prefix("https://");
         let bare = tls.or_else(|| text.strip_prefix("http://")).unwrap_or(text).trim_end_matches('/');
-        let authority = Authority::from_str(bare).map_err(|e| format!("{text}: not host:port ({e})"))?;
+        let authority = Authority::from_str(bare)
+            .map_err(|error| format!("invalid endpoint {text}: {error}; expected host:port"))?;
         match authority.port() {
             Some(_) => Ok(Self { authority, is_tls: tls.is_some(), access: Arc::default() }),
-            None => Err(format!("{text}: the port is missing, write host:port")),
+            None => Err(format!("endpoint {text} has no port; expected host:port")),
         }
     }
 }
@@ -87,24 +88,35 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects within [`CONNECT_TIMEOUT`], and logs in if the endpoint has a user.
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self, Failure> {
-        let failed = |why: String| Failure::disconnected(format!("connect to {endpoint}: {why}"));
+        let connect_error =
+            |reason: String| Failure::disconnected(format!("cannot connect to {endpoint}: {reason}"));
         let connecting = async {
-            let socket =
-                TcpStream::connect(endpoint.authority.as_str()).await.map_err(|e| failed(e.to_string()))?;
-            socket.set_nodelay(true).map_err(|e| failed(e.to_string()))?;
+            let socket = TcpStream::connect(endpoint.authority.as_str())
+                .await
+                .map_err(|error| connect_error(error.to_string()))?;
+            socket.set_nodelay(true).map_err(|error| connect_error(error.to_string()))?;
             if !endpoint.is_tls {
-                return handshake(socket).await.map_err(|e| failed(e.to_string()));
+                return handshake(socket).await.map_err(|error| connect_error(error.to_string()));
             }
-            let tls = endpoint.access.tls.clone().ok_or_else(|| failed("https needs --cacert".to_owned()))?;
+
+            let tls = endpoint
+                .access
+                .tls
+                .clone()
+                .ok_or_else(|| connect_error("https needs --cacert".to_owned()))?;
             let host = endpoint.authority.host().trim_matches(['[', ']']).to_owned();
-            let name = ServerName::try_from(host).map_err(|e| failed(e.to_string()))?;
-            let socket =
-                TlsConnector::from(tls).connect(name, socket).await.map_err(|e| failed(e.to_string()))?;
-            handshake(socket).await.map_err(|e| failed(e.to_string()))
+            let name = ServerName::try_from(host).map_err(|error| connect_error(error.to_string()))?;
+            let socket = TlsConnector::from(tls)
+                .connect(name, socket)
+                .await
+                .map_err(|error| connect_error(error.to_string()))?;
+            handshake(socket).await.map_err(|error| connect_error(error.to_string()))
         };
+
         let requests = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
-            .map_err(|_| failed(format!("no answer within {CONNECT_TIMEOUT:?}")))??;
+            .map_err(|_| connect_error(format!("no response within {CONNECT_TIMEOUT:?}")))??;
+
         let mut connection = Self { requests, authority: endpoint.authority.clone(), authorization: None };
         connection.authorization = endpoint.access.token(&connection).await?;
         Ok(connection)
@@ -119,6 +131,7 @@ impl Connection {
             .header("te", "trailers")
             .body(())
             .expect("a parsed authority and a constant path make a valid URI");
+
         if let Some(token) = &self.authorization {
             head.headers_mut().insert("token", token.clone());
         }
@@ -138,6 +151,7 @@ where
         .enable_push(false)
         .handshake(CoalescedWrites::new(socket))
         .await?;
+
     // Each call on the connection receives its error, so the task ignores it.
     tokio::spawn(async move { connection.await.ok() });
     Ok(requests)
@@ -154,23 +168,27 @@ impl Method {
     pub(crate) async fn call(&mut self, message: &impl Message) -> Result<Bytes, Failure> {
         let (response, mut body) = self.start().await?;
         body.send_data(frame(message), true).map_err(from_h2)?;
+
         let (head, mut body) = response.await.map_err(from_h2)?.into_parts();
         if let Some(status) = status_of(&head.headers) {
             status?;
         }
-        let mut answer = Bytes::new();
+
+        let mut payload = Bytes::new();
         while let Some(chunk) = body.data().await {
             let chunk = chunk.map_err(from_h2)?;
             body.flow_control().release_capacity(chunk.len()).map_err(from_h2)?;
-            answer = if answer.is_empty() { chunk } else { append(answer, &chunk) };
+            payload = if payload.is_empty() { chunk } else { append(payload, &chunk) };
         }
+
         let trailers = body.trailers().await.map_err(from_h2)?.unwrap_or_default();
-        status_of(&trailers).unwrap_or_else(|| Err(Failure::malformed("an answer without grpc-status")))?;
-        if answer.len() < PREFIX_BYTES {
-            return Err(Failure::malformed("a successful answer without a message"));
+        status_of(&trailers).unwrap_or_else(|| Err(Failure::malformed("response has no grpc-status")))?;
+        if payload.len() < PREFIX_BYTES {
+            return Err(Failure::malformed("successful response has no message"));
         }
-        answer.advance(PREFIX_BYTES);
-        Ok(answer)
+
+        payload.advance(PREFIX_BYTES);
+        Ok(payload)
     }
 
     /// Opens a bidirectional stream. The server may send nothing, not even its headers, before the
@@ -265,8 +283,8 @@ impl Incoming {
 }
 
 /// Decodes a response. A response that cannot be decoded counts as a server error.
-pub(crate) fn decode<M: Message + Default>(answer: Bytes) -> Result<M, Failure> {
-    M::decode(answer).map_err(|e| Failure::malformed(format!("undecodable answer: {e}")))
+pub(crate) fn decode<M: Message + Default>(response: Bytes) -> Result<M, Failure> {
+    M::decode(response).map_err(|error| Failure::malformed(format!("cannot decode the response: {error}")))
 }
 
 /// Appends in place if `bytes` is the only handle to its buffer, so that repeated calls take linear time.
@@ -289,11 +307,15 @@ fn take_message(unread: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
     let Some(length) = unread.get(1..PREFIX_BYTES) else { return Ok(None) };
     let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
     if unread[0] != 0 || length > MESSAGE_BYTES_MAX {
-        return Err(Failure::malformed(format!("a frame with flag {} and length {length}", unread[0])));
+        return Err(Failure::malformed(format!(
+            "invalid gRPC frame: compression flag {}, length {length}",
+            unread[0]
+        )));
     }
     if unread.len() < PREFIX_BYTES + length {
         return Ok(None);
     }
+
     unread.advance(PREFIX_BYTES);
     Ok(Some(unread.split_to(length).freeze()))
 }
@@ -303,7 +325,7 @@ fn status_of(headers: &HeaderMap) -> Option<Result<(), Failure>> {
     if code == "0" {
         return Some(Ok(()));
     }
-    let message = headers.get("grpc-message").and_then(|m| m.to_str().ok()).unwrap_or_default();
+    let message = headers.get("grpc-message").and_then(|value| value.to_str().ok()).unwrap_or_default();
     Some(Err(Failure::status(code.to_str().unwrap_or_default(), message)))
 }
 
@@ -327,33 +349,35 @@ mod tests {
         }
         assert_eq!("http://[::1]:2379".parse::<Endpoint>().unwrap().to_string(), "[::1]:2379");
         assert!("https://127.0.0.1:2379".parse::<Endpoint>().unwrap().is_tls);
+
         for text in ["127.0.0.1", "", "a b:1"] {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");
         }
     }
 
     #[test]
-    fn messages_are_found_wherever_the_chunks_are_cut() {
+    fn messages_are_reassembled_at_any_chunk_boundary() {
         let mut wire = Vec::new();
         for text in ["", "one", "second"] {
             wire.extend_from_slice(&[0, 0, 0, 0, u8::try_from(text.len()).unwrap()]);
             wire.extend_from_slice(text.as_bytes());
         }
+
         for cut in 0..=wire.len() {
             let mut unread = BytesMut::new();
-            let mut found = Vec::new();
+            let mut messages = Vec::new();
             for chunk in [&wire[..cut], &wire[cut..]] {
                 unread.extend_from_slice(chunk);
                 while let Some(message) = take_message(&mut unread).unwrap() {
-                    found.push(message);
+                    messages.push(message);
                 }
             }
-            assert_eq!(found, ["", "one", "second"], "cut at {cut}");
+            assert_eq!(messages, ["", "one", "second"], "cut at {cut}");
         }
     }
 
     #[test]
-    fn compressed_or_absurd_frames_are_refused() {
+    fn compressed_or_oversized_frames_are_rejected() {
         assert!(take_message(&mut BytesMut::from(&[1, 0, 0, 0, 0][..])).is_err());
         assert!(take_message(&mut BytesMut::from(&[0, 255, 0, 0, 0][..])).is_err());
     }

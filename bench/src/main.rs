@@ -6,8 +6,8 @@
 //! flags         command line                         compare      alternates between two servers, workload by workload
 //! workload/     one file for each workload           comparison   medians, ratios and their table
 //! session       settings and data of a workload      plan         workloads and sizes of a comparison
-//! run           turns, warm-up, deadline             restart      loads data, kills the servers, starts them again
-//! span          elapsed time and CPU time            failover     kills the leader, measures the time without a response
+//! run           tickets, warm-up, deadline           restart      loads data, kills the servers, starts them again
+//! usage         elapsed time and CPU time            failover     kills the leader, measures the time without a response
 //! tally         latency and error counts             probe        calls at a fixed rate, longest gap between responses
 //! outcome       results of one workload              catch_up     a follower misses many writes and returns
 //! bystander/    heavy jobs and other clients         cluster      the servers of one side
@@ -74,7 +74,8 @@ const NOT_RUN: u8 = 2;
 
 fn main() -> ExitCode {
     child::kill_all_on_panic();
-    let done = match Flags::parse().command.into_single() {
+
+    let result = match Flags::parse().command.into_single() {
         Ok((common, workload)) => {
             runtime(common.threads).and_then(|rt| rt.block_on(single(&common, &workload)))
         }
@@ -83,18 +84,21 @@ fn main() -> ExitCode {
         Err(Comparing::Bystander(command)) => runtime(1)
             .and_then(|rt| rt.block_on(both(async |stop| command.run(stop).await, command.output.format()))),
     };
-    let complaint = match done {
+
+    let (code, message) = match result {
         Ok(None) => return ExitCode::SUCCESS,
-        Ok(Some(complaint)) => (BAD, complaint),
+        Ok(Some(problem)) => (BAD, problem),
         Err(failure) => (NOT_RUN, failure.to_string()),
     };
-    report::remark(&format!("tenure-bench: {}", complaint.1));
-    ExitCode::from(complaint.0)
+    report::remark(&format!("tenure-bench: {message}"));
+    ExitCode::from(code)
 }
 
 async fn single(common: &Common, workload: &Workload) -> Result<Option<String>, Failure> {
-    let stop = Stop::on_signals().map_err(|e| Failure::setup(format!("listen for signals: {e}")))?;
+    let stop =
+        Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))?;
     let session = common.session(stop).map_err(Failure::setup)?;
+
     let outcome = workload.run(&session).await?;
     report::print(&if common.json { report::json(&outcome) } else { report::text(&outcome) });
     Ok(outcome.complaint(common.max_error_share))
@@ -104,8 +108,9 @@ async fn both(
     run: impl AsyncFnOnce(Stop) -> Result<(Comparison, Option<String>), Failure>,
     format: Format,
 ) -> Result<Option<String>, Failure> {
-    let stop = Stop::on_signals().map_err(|e| Failure::setup(format!("listen for signals: {e}")))?;
-    let (comparison, complaint) = run(stop).await?;
+    let stop =
+        Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))?;
+    let (comparison, problem) = run(stop).await?;
     report::print(&comparison.show(format));
-    Ok(complaint)
+    Ok(problem)
 }

@@ -115,6 +115,7 @@ impl Outcome {
             metrics.push(Metric::lower("p50", "µs", self.latency.value_at_quantile(0.5) as f64));
             metrics.push(Metric::lower("p99", "µs", self.latency.value_at_quantile(0.99) as f64));
         }
+
         if let Some(cpu_us) = self.server_cpu_us().filter(|_| self.has_throughput) {
             metrics.push(Metric::lower("server CPU", "µs/op", cpu_us));
         }
@@ -124,6 +125,7 @@ impl Outcome {
         if let Some(server) = self.span.server {
             metrics.push(Metric::lower("peak RSS", "MiB", server.peak_rss_bytes as f64 / MIB));
         }
+
         metrics.extend(self.facts.iter().cloned());
         metrics
     }
@@ -133,11 +135,13 @@ impl Outcome {
         if let Some(violation) = self.violations.first() {
             return Some(violation.clone());
         }
+
         let errors = self.errors.total();
-        let example = self.errors.main().map(|f| f.to_string()).unwrap_or_default();
+        let example = self.errors.main().map(|failure| failure.to_string()).unwrap_or_default();
         if self.operations == 0 {
-            return Some(format!("nothing was done; {errors} errors {example}"));
+            return Some(format!("no operation succeeded; {errors} errors {example}"));
         }
+
         let share = errors as f64 / (errors + self.operations) as f64;
         if share > error_share_max
             || self.errors.0.contains_key(DISCONNECTED)
@@ -159,9 +163,12 @@ pub(crate) mod tests {
 
     pub(crate) fn outcome(operations: u64) -> Outcome {
         let mut counts = Counts::default();
-        (0..operations).for_each(|n| counts.record("put", Duration::from_micros(100 + n)));
+        for index in 0..operations {
+            counts.record("put", Duration::from_micros(100 + index));
+        }
         let server = Sample { cpu: Duration::from_millis(40), rss_bytes: 1 << 20, peak_rss_bytes: 3 << 20 };
         let elapsed = Duration::from_secs(2);
+
         Outcome {
             workload: "put".into(),
             clients: 64,
@@ -186,7 +193,8 @@ pub(crate) mod tests {
     #[test]
     fn metrics_are_per_second_and_per_operation() {
         let metrics = outcome(1000).metrics();
-        let value = |name| metrics.iter().find(|m| m.name == name).map(|m| m.value);
+        let value = |name| metrics.iter().find(|metric| metric.name == name).map(|metric| metric.value);
+
         assert_eq!(value("throughput"), Some(500.0));
         assert_eq!(value("server CPU"), Some(40.0));
         assert_eq!(value("busiest thread"), Some(30.0));
@@ -196,7 +204,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn doing_nothing_losing_connections_and_broken_promises_are_failures() {
+    fn run_fails_on_errors_violations_or_no_operations() {
         assert_eq!(outcome(1000).complaint(0.001), None);
         assert!(outcome(0).complaint(1.0).is_some());
 
@@ -206,9 +214,9 @@ pub(crate) mod tests {
         few_errors.errors.add(&Failure::status("14", "busy"), 50);
         assert!(few_errors.complaint(0.001).is_some_and(|text| text.contains("Unavailable: busy")));
 
-        let mut cut_off = outcome(1_000_000);
-        cut_off.errors.add(&Failure::disconnected("gone"), 1);
-        assert!(cut_off.complaint(0.001).is_some());
+        let mut disconnected = outcome(1_000_000);
+        disconnected.errors.add(&Failure::disconnected("gone"), 1);
+        assert!(disconnected.complaint(0.001).is_some());
 
         let mut lossy = outcome(1000);
         lossy.violations.push("3 events lost".into());

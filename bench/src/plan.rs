@@ -37,11 +37,11 @@ pub(crate) struct Plan {
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,range,txn,lease,keepalive,watch")]
     workloads: Vec<Kind>,
 
-    /// Concurrent callers (watch: watchers; keepalive: unanswered renewals)
+    /// Numbers of concurrent clients (watch: watchers; keepalive: renewals in flight)
     #[arg(long, value_delimiter = ',', default_value = "64,256", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
 
-    /// Rounds over everything
+    /// Number of times to run all workloads
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
 
@@ -49,11 +49,11 @@ pub(crate) struct Plan {
     #[arg(long, default_value = "5s", value_parser = duration)]
     duration: Duration,
 
-    /// Time before it that is not measured
+    /// Warm-up time before each run, which is not measured
     #[arg(long, default_value = "1s", value_parser = duration)]
     warmup: Duration,
 
-    /// Members of each side's cluster; CPU time and memory are summed over them
+    /// Number of members in each cluster; CPU time and memory are summed over them
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9))]
     members: u8,
 
@@ -61,34 +61,34 @@ pub(crate) struct Plan {
     #[arg(long)]
     dir: Option<PathBuf>,
 
-    /// Maximum time until a server answers
+    /// Maximum time to wait for a server to become ready
     #[arg(long, default_value = "60s", value_parser = duration)]
     ready_limit: Duration,
 
     #[command(flatten)]
     data: Data,
 
-    /// Keys filled for `restart`
+    /// Number of keys to load for `restart`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     restart_keys: u64,
 
-    /// Keys to one request when filling for `restart`
+    /// Keys per request when loading for `restart`
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=128))]
     restart_batch: u64,
 
-    /// Way to end the servers for `restart`
+    /// Signal that stops the servers for `restart`
     #[arg(long, value_enum, default_value_t = Ending::Kill)]
     restart_by: Ending,
 
-    /// Leases of `expiry`
+    /// Number of leases for `expiry`
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     expiry_leases: u64,
 
-    /// Leases of `idle-leases`, watchers of `idle-watchers`
+    /// Number of leases for `idle-leases`, or of watchers for `idle-watchers`
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     idle_count: u32,
 
-    /// Leaders killed for `failover`
+    /// Number of leaders to kill for `failover`
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     failover_rounds: u32,
 
@@ -96,27 +96,27 @@ pub(crate) struct Plan {
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     failover_rate: u32,
 
-    /// Puts that a follower misses for `catch-up`
+    /// Number of puts that a follower misses for `catch-up`
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     catch_up_writes: u64,
 
-    /// Way to take the follower away for `catch-up`
+    /// Method of stopping the follower for `catch-up`
     #[arg(long, value_enum, default_value_t = Absence::Kill)]
     catch_up_by: Absence,
 
-    /// Leases of `mass-expiry`
+    /// Number of leases for `mass-expiry`
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     mass_expiry_leases: u64,
 
-    /// Time to live of those leases in seconds; granting them all must take less
+    /// TTL in seconds for `mass-expiry`; must exceed the time to grant all leases
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(5..=3600))]
     mass_expiry_ttl: i64,
 
-    /// Puts and gets of others per second beside them
+    /// Background puts and gets per second during `mass-expiry`
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     mass_expiry_rate: u32,
 
-    /// No progress on standard error
+    /// Do not print progress on standard error
     #[arg(long)]
     pub(crate) quiet: bool,
 }
@@ -128,7 +128,7 @@ enum Kind {
     PutSequential,
     Range,
     RangeSerializable,
-    /// 100 keys to a read
+    /// 100 keys per read
     #[value(name = "range-100")]
     Range100,
     /// 80 % reads of a key, 20 % puts
@@ -139,16 +139,16 @@ enum Kind {
     Lease,
     Keepalive,
     Watch,
-    /// Each client a lock of its own
+    /// Each client uses its own lock
     Lock,
-    /// All clients after one lock
+    /// All clients contend for one lock
     LockShared,
     Expiry,
-    /// Very many leases end together, beside requests of others
+    /// Many leases expire at once, under background load
     MassExpiry,
     IdleLeases,
     IdleWatchers,
-    /// Fill, kill, start again
+    /// Load data, then kill and restart the servers
     Restart,
     /// Kill the leader, several times
     Failover,
@@ -163,7 +163,7 @@ pub(crate) struct Cell {
     pub(crate) clients: usize,
 }
 
-/// The action for a cell: a workload that only sends requests, or a test that also stops servers.
+/// The action for a case: a workload that only sends requests, or a test that also stops servers.
 enum Deed {
     Workload(Workload),
     Restart,
@@ -188,7 +188,7 @@ impl Plan {
     }
 
     pub(crate) fn cells(&self) -> Vec<Cell> {
-        let cells = |kind: &Kind| {
+        let cases = |kind: &Kind| {
             let sizes = if kind.counts_clients() {
                 self.clients.iter().map(|clients| *clients as usize).collect()
             } else {
@@ -196,17 +196,18 @@ impl Plan {
             };
             sizes.into_iter().map(|clients| Cell { kind: *kind, clients }).collect::<Vec<_>>()
         };
-        self.workloads.iter().flat_map(cells).collect()
+        self.workloads.iter().flat_map(cases).collect()
     }
 
     pub(crate) async fn measure(
         &self,
-        cell: Cell,
+        case: Cell,
         cluster: &mut Cluster,
         stop: &Stop,
     ) -> Result<Outcome, Failure> {
-        let session = self.session(cell, cluster, stop).map_err(Failure::setup)?;
-        match self.deed(cell, session.endpoints.len()) {
+        let session = self.session(case, cluster, stop).map_err(Failure::setup)?;
+
+        match self.deed(case, session.endpoints.len()) {
             Deed::Workload(workload) => workload.run(&session).await,
             Deed::Restart => {
                 let load = load::Load { batch: self.restart_batch };
@@ -219,24 +220,25 @@ impl Plan {
             }
             Deed::CatchUp => {
                 let writes = self.catch_up_writes;
-                let by = self.catch_up_by;
-                CatchUp { writes, by, limit: self.ready_limit }.measure(cluster, &session).await
+                let mode = self.catch_up_by;
+                CatchUp { writes, by: mode, limit: self.ready_limit }.measure(cluster, &session).await
             }
         }
     }
 
-    fn session(&self, cell: Cell, cluster: &Cluster, stop: &Stop) -> Result<Session, String> {
-        let (clients, warmup, duration, keys) = match cell.kind {
+    fn session(&self, case: Cell, cluster: &Cluster, stop: &Stop) -> Result<Session, String> {
+        let (clients, warmup, duration, keys) = match case.kind {
             Kind::Watch => (PUTTERS, self.warmup, self.duration, self.data.keys),
-            Kind::Restart => (cell.clients, Duration::ZERO, ONCE_LIMIT, self.restart_keys),
-            _ => (cell.clients, self.warmup, self.duration, self.data.keys),
+            Kind::Restart => (case.clients, Duration::ZERO, ONCE_LIMIT, self.restart_keys),
+            _ => (case.clients, self.warmup, self.duration, self.data.keys),
         };
-        let rate = (cell.kind == Kind::MassExpiry).then_some(f64::from(self.mass_expiry_rate));
+        let rate = (case.kind == Kind::MassExpiry).then_some(f64::from(self.mass_expiry_rate));
         let endpoints = cluster.endpoints();
+
         Ok(Session {
             load: Load {
                 clients,
-                connections: connections_for(cell.clients, endpoints.len()),
+                connections: connections_for(case.clients, endpoints.len()),
                 limit: Limit { total: None, duration, warmup, rate },
                 seed: self.data.seed,
             },
@@ -249,12 +251,14 @@ impl Plan {
         })
     }
 
-    fn deed(&self, cell: Cell, endpoints: usize) -> Deed {
+    fn deed(&self, case: Cell, endpoints: usize) -> Deed {
         let range = range::Range::default;
-        let idle = |what| idle::Idle { what, count: self.idle_count, streams: None, hold: self.duration };
+        let idle =
+            |kind| idle::Idle { what: kind, count: self.idle_count, streams: None, hold: self.duration };
         // The clients are split into streams, each with a window of unanswered renewals.
-        let window = cell.clients.div_ceil(connections_for(cell.clients, endpoints)) as u32;
-        Deed::Workload(match cell.kind {
+        let window = case.clients.div_ceil(connections_for(case.clients, endpoints)) as u32;
+
+        Deed::Workload(match case.kind {
             Kind::Put => Workload::Put(put::Put { sequential: false }),
             Kind::PutSequential => Workload::Put(put::Put { sequential: true }),
             Kind::Range => Workload::Range(range()),
@@ -266,7 +270,7 @@ impl Plan {
             Kind::Lease => Workload::Lease(lease::Lease::default()),
             Kind::Keepalive => Workload::Keepalive(keepalive::Keepalive { window, ..Default::default() }),
             Kind::Watch => {
-                Workload::Watch(watch::Watch { watchers: cell.clients as u32, ..Default::default() })
+                Workload::Watch(watch::Watch { watchers: case.clients as u32, ..Default::default() })
             }
             Kind::Lock => Workload::Lock(lock::Lock::default()),
             Kind::LockShared => Workload::Lock(lock::Lock { names: 1, ..Default::default() }),
@@ -336,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn workloads_multiply_with_client_counts_unless_clients_mean_nothing_to_them() {
+    fn only_scalable_workloads_repeat_per_client_count() {
         let flags = ["plan", "--workloads", "put,range-100,restart,failover", "--clients", "8,16"];
         let plan = Flags::try_parse_from(flags).unwrap().plan;
         let labels: Vec<_> = plan.cells().into_iter().map(Cell::label).collect();

@@ -65,8 +65,8 @@ impl Answers {
 
 impl Ledger {
     pub(crate) fn new(members: usize) -> Self {
-        let none = [Answers::none_yet(Instant::now()); 2];
-        Self { anywhere: none, members: vec![none; members], counts: Counts::default() }
+        let empty = [Answers::none_yet(Instant::now()); 2];
+        Self { anywhere: empty, members: vec![empty; members], counts: Counts::default() }
     }
 
     fn succeeded(&mut self, member: usize, kind: Kind, sent: Instant, now: Instant) {
@@ -77,29 +77,30 @@ impl Ledger {
 
     /// Resets the longest gaps. New gaps count from the last success of each member.
     pub(crate) fn forget_gaps(&mut self) {
-        let answers = self.anywhere.iter_mut().chain(self.members.iter_mut().flatten());
-        answers.for_each(|answers| answers.longest = Duration::ZERO);
+        for tracker in self.anywhere.iter_mut().chain(self.members.iter_mut().flatten()) {
+            tracker.longest = Duration::ZERO;
+        }
     }
 
     /// Returns the longest times without a successful put and get at any member.
     pub(crate) fn longest_anywhere(&self, now: Instant) -> [Duration; 2] {
-        self.anywhere.map(|answers| answers.longest(now))
+        self.anywhere.map(|tracker| tracker.longest(now))
     }
 
     /// Returns the longest times without a successful put and get at a single one of `members`.
     pub(crate) fn longest_of(&self, members: &[usize], now: Instant) -> [Duration; 2] {
-        let of =
+        let longest =
             |kind: Kind| members.iter().map(|member| self.members[*member][kind as usize].longest(now)).max();
-        [of(Kind::Put), of(Kind::Get)].map(Option::unwrap_or_default)
+        [longest(Kind::Put), longest(Kind::Get)].map(Option::unwrap_or_default)
     }
 
     /// Returns a description of a member that has not answered a call sent after `since`, or `None`
     /// if all have.
     pub(crate) fn unserved(&self, members: &[usize], since: Instant) -> Option<String> {
         let kinds = members.iter().flat_map(|member| KINDS.map(|(kind, name)| (*member, kind, name)));
-        let mut unserved =
+        let mut unavailable =
             kinds.filter(|(member, kind, _)| self.members[*member][*kind as usize].sent < Some(since));
-        unserved.next().map(|(member, _, name)| format!("no {name} succeeded at member {member}"))
+        unavailable.next().map(|(member, _, name)| format!("no {name} succeeded at member {member}"))
     }
 
     /// Removes and returns the latencies of successful calls, and the failures.
@@ -110,7 +111,7 @@ impl Ledger {
 
 /// Starts probes that send `rate` puts and `rate` gets per second to every member. Dropping the
 /// tasks stops them.
-pub(crate) fn start(session: &Session, rate: u32, ledger: &Arc<Mutex<Ledger>>) -> JoinSet<()> {
+pub(crate) fn start(session: &Session, rate: u32, stats: &Arc<Mutex<Ledger>>) -> JoinSet<()> {
     let mut probes = JoinSet::new();
     for (member, endpoint) in session.endpoints.iter().enumerate() {
         for (kind, _) in KINDS {
@@ -118,7 +119,7 @@ pub(crate) fn start(session: &Session, rate: u32, ledger: &Arc<Mutex<Ledger>>) -
                 member,
                 kind,
                 endpoint: endpoint.clone(),
-                ledger: ledger.clone(),
+                ledger: stats.clone(),
                 keys: session.keys.clone(),
                 values: session.values(),
                 random: session.random(2 * member + kind as usize),
@@ -140,28 +141,32 @@ struct Probe {
 }
 
 impl Probe {
-    async fn repeat(mut self, every: Duration) {
-        let mut ticks = interval(every);
+    async fn repeat(mut self, period: Duration) {
+        let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        // `opened` is the number of the current connection. It distinguishes failures of earlier
+
+        // `generation` is the number of the current connection. It distinguishes failures of earlier
         // connections from those of this one.
         let mut connection = None;
-        let mut opened = 0_u64;
+        let mut generation = 0_u64;
         let mut calls = JoinSet::new();
+
         loop {
             ticks.tick().await;
-            while let Some(ended) = calls.try_join_next() {
-                if ended.is_ok_and(|broken| broken == Some(opened)) {
+            while let Some(joined) = calls.try_join_next() {
+                if joined.is_ok_and(|broken| broken == Some(generation)) {
                     connection = None;
                 }
             }
+
             if connection.is_none() {
                 connection =
                     Connection::open(&self.endpoint).await.map_err(|failure| self.failed(&failure)).ok();
-                opened += 1;
+                generation += 1;
             }
+
             if let Some(connection) = connection.as_ref().filter(|_| calls.len() < CALLS_MAX) {
-                calls.spawn(self.call(connection, opened));
+                calls.spawn(self.call(connection, generation));
             }
         }
     }
@@ -170,15 +175,16 @@ impl Probe {
     fn call(
         &mut self,
         connection: &Connection,
-        opened: u64,
+        generation: u64,
     ) -> impl Future<Output = Option<u64>> + Send + use<> {
         let key = self.keys.random(&mut self.random);
         let value = self.values.random(&mut self.random);
         let member = self.member;
         let kind = self.kind;
-        let ledger = self.ledger.clone();
+        let stats = self.ledger.clone();
         let mut put = connection.method(PUT);
         let mut range = connection.method(RANGE);
+
         async move {
             let sent = Instant::now();
             let call = async {
@@ -187,14 +193,15 @@ impl Probe {
                     Kind::Get => range.call(&RangeRequest { key, ..Default::default() }).await,
                 }
             };
-            let late = || Failure::unanswered(format!("no answer within {ANSWER_LIMIT:?}"));
-            let answer = timeout(ANSWER_LIMIT, call).await.unwrap_or_else(|_| Err(late()));
-            let mut ledger = ledger.lock().expect("nothing panics while noting an answer");
-            match answer {
-                Ok(_) => ledger.succeeded(member, kind, sent, Instant::now()),
+            let timed_out = || Failure::unanswered(format!("no response within {ANSWER_LIMIT:?}"));
+            let response = timeout(ANSWER_LIMIT, call).await.unwrap_or_else(|_| Err(timed_out()));
+
+            let mut stats = stats.lock().expect("the mutex is not poisoned");
+            match response {
+                Ok(_) => stats.succeeded(member, kind, sent, Instant::now()),
                 Err(failure) => {
-                    ledger.counts.errors.add(&failure, 1);
-                    return failure.is_disconnected().then_some(opened);
+                    stats.counts.errors.add(&failure, 1);
+                    return failure.is_disconnected().then_some(generation);
                 }
             }
             None
@@ -202,7 +209,7 @@ impl Probe {
     }
 
     fn failed(&self, failure: &Failure) {
-        self.ledger.lock().expect("nothing panics while noting an answer").counts.errors.add(failure, 1);
+        self.ledger.lock().expect("the mutex is not poisoned").counts.errors.add(failure, 1);
     }
 }
 
@@ -211,36 +218,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_silence_is_found_at_each_member_and_over_all() {
-        let mut ledger = Ledger::new(2);
+    fn longest_gap_is_tracked_per_member_and_cluster() {
+        let mut stats = Ledger::new(2);
         let start = Instant::now() + Duration::from_secs(1);
         let at = |ms| start + Duration::from_millis(ms);
-        let mut put = |member, ms| ledger.succeeded(member, Kind::Put, at(ms), at(ms));
+        let mut put = |member, ms| stats.succeeded(member, Kind::Put, at(ms), at(ms));
         put(0, 0);
         put(1, 0);
-        ledger.forget_gaps();
-        let mut put = |member, ms| ledger.succeeded(member, Kind::Put, at(ms), at(ms));
+        stats.forget_gaps();
+
+        let mut put = |member, ms| stats.succeeded(member, Kind::Put, at(ms), at(ms));
         put(0, 300);
         put(1, 700);
         put(0, 800);
-        assert_eq!(ledger.longest_anywhere(at(800))[0], Duration::from_millis(400));
-        assert_eq!(ledger.longest_of(&[0], at(800))[0], Duration::from_millis(500));
-        assert_eq!(ledger.longest_of(&[0, 1], at(800))[0], Duration::from_millis(700));
+
+        assert_eq!(stats.longest_anywhere(at(800))[0], Duration::from_millis(400));
+        assert_eq!(stats.longest_of(&[0], at(800))[0], Duration::from_millis(500));
+        assert_eq!(stats.longest_of(&[0, 1], at(800))[0], Duration::from_millis(700));
         // A gap that has not ended yet counts too.
-        assert_eq!(ledger.longest_of(&[1], at(2000))[0], Duration::from_millis(1300));
+        assert_eq!(stats.longest_of(&[1], at(2000))[0], Duration::from_millis(1300));
     }
 
     #[test]
-    fn a_member_serves_again_once_it_answered_both_kinds_sent_since() {
-        let mut ledger = Ledger::new(2);
+    fn member_is_available_after_a_new_put_and_get() {
+        let mut stats = Ledger::new(2);
         let since = Instant::now();
         let before = since.checked_sub(Duration::from_millis(1));
         let after = since + Duration::from_millis(1);
-        ledger.succeeded(0, Kind::Put, before.unwrap_or(since), after);
-        ledger.succeeded(0, Kind::Get, after, after);
-        assert_eq!(ledger.unserved(&[0], since).as_deref(), Some("no put succeeded at member 0"));
-        ledger.succeeded(0, Kind::Put, after, after);
-        assert_eq!(ledger.unserved(&[0], since), None);
-        assert!(ledger.unserved(&[0, 1], since).is_some());
+
+        stats.succeeded(0, Kind::Put, before.unwrap_or(since), after);
+        stats.succeeded(0, Kind::Get, after, after);
+        assert_eq!(stats.unserved(&[0], since).as_deref(), Some("no put succeeded at member 0"));
+
+        stats.succeeded(0, Kind::Put, after, after);
+        assert_eq!(stats.unserved(&[0], since), None);
+        assert!(stats.unserved(&[0, 1], since).is_some());
     }
 }

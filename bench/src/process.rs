@@ -20,11 +20,11 @@ impl Sample {
     /// Returns the sum over the processes `pids`.
     pub(crate) fn of(pids: &[u32]) -> Result<Self, Failure> {
         pids.iter().try_fold(Self::default(), |sum, pid| {
-            let one = Self::of_one(&pid.to_string())?;
+            let sample = Self::of_one(&pid.to_string())?;
             Ok(Self {
-                cpu: sum.cpu + one.cpu,
-                rss_bytes: sum.rss_bytes + one.rss_bytes,
-                peak_rss_bytes: sum.peak_rss_bytes + one.peak_rss_bytes,
+                cpu: sum.cpu + sample.cpu,
+                rss_bytes: sum.rss_bytes + sample.rss_bytes,
+                peak_rss_bytes: sum.peak_rss_bytes + sample.peak_rss_bytes,
             })
         })
     }
@@ -37,18 +37,19 @@ impl Sample {
     fn of_one(pid: &str) -> Result<Self, Failure> {
         let read = |name: &str| {
             let path = format!("/proc/{pid}/{name}");
-            fs::read_to_string(&path)
-                .map_err(|e| Failure::setup(format!("read {path}: {e}; is the process alive?")))
+            fs::read_to_string(&path).map_err(|error| {
+                Failure::setup(format!("cannot read {path}: {error}; is the process alive?"))
+            })
         };
         let stat = read("stat")?;
         let status = read("status")?;
-        let odd =
-            |file: &str| Failure::setup(format!("/proc/{pid}/{file} is not in the form Linux documents"));
-        let ticks = cpu_ticks(&stat).ok_or_else(|| odd("stat"))?;
+
+        let parse_error = |file: &str| Failure::setup(format!("cannot parse /proc/{pid}/{file}"));
+        let ticks = cpu_ticks(&stat).ok_or_else(|| parse_error("stat"))?;
         Ok(Self {
             cpu: ticks_time(ticks),
-            rss_bytes: status_bytes(&status, "VmRSS:").ok_or_else(|| odd("status"))?,
-            peak_rss_bytes: status_bytes(&status, "VmHWM:").ok_or_else(|| odd("status"))?,
+            rss_bytes: status_bytes(&status, "VmRSS:").ok_or_else(|| parse_error("status"))?,
+            peak_rss_bytes: status_bytes(&status, "VmHWM:").ok_or_else(|| parse_error("status"))?,
         })
     }
 }
@@ -89,7 +90,7 @@ fn ticks_time(ticks: u64) -> Duration {
 }
 
 /// Returns the sum of fields 14 and 15 of `/proc/PID/stat`. The second field, the name in
-/// parentheses, may itself contain blanks and parentheses.
+/// parentheses, may itself contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let mut after_name = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
     let mut ticks = || after_name.next()?.parse::<u64>().ok();
@@ -107,26 +108,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_found_behind_odd_names() {
+    fn cpu_ticks_handles_parentheses_in_the_process_name() {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 123 0 5 0 250 31 0 0 20 0 9 0 77 1000 200";
         assert_eq!(cpu_ticks(stat), Some(281));
         assert_eq!(cpu_ticks("7 (x) S 1"), None);
     }
 
     #[test]
-    fn the_busiest_thread_is_the_one_that_worked_most_in_between() {
-        let times = |of: &[(&str, u64)]| {
-            ThreadTimes(of.iter().map(|(id, ms)| ((*id).into(), Duration::from_millis(*ms))).collect())
+    fn busiest_thread_has_the_largest_cpu_increase() {
+        let times = |entries: &[(&str, u64)]| {
+            ThreadTimes(entries.iter().map(|(id, ms)| ((*id).into(), Duration::from_millis(*ms))).collect())
         };
         let before = times(&[("1", 900), ("2", 10)]);
         let after = times(&[("1", 950), ("2", 80), ("3", 60)]);
+
         assert_eq!(after.busiest_since(&before), Some(Duration::from_millis(70)));
         assert_eq!(times(&[]).busiest_since(&before), None);
         assert!(!ThreadTimes::of(&[std::process::id()]).0.is_empty());
     }
 
     #[test]
-    fn memory_is_in_bytes() {
+    fn status_bytes_converts_kilobytes() {
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 1024 kB\n";
         assert_eq!(status_bytes(status, "VmHWM:"), Some(2048 * 1024));
         assert_eq!(status_bytes(status, "VmRSS:"), Some(1024 * 1024));
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_memory_and_a_missing_one_is_an_error() {
+    fn sample_reads_live_processes_and_rejects_missing_ones() {
         let sample = Sample::of_self().unwrap();
         assert!(sample.rss_bytes > 0 && sample.peak_rss_bytes >= sample.rss_bytes / 2);
         let twice = Sample::of(&[std::process::id(), std::process::id()]).unwrap();

@@ -56,7 +56,8 @@ fn draw(
     let milliseconds = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let style = ProgressStyle::with_template("{prefix:>14} {wide_bar} {msg}").expect("a constant template");
     let bar = ProgressBar::new(total.unwrap_or(milliseconds)).with_style(style).with_prefix(label);
-    let shown = bar.clone();
+
+    let task_bar = bar.clone();
     let task = tokio::spawn(async move {
         let start = Instant::now();
         loop {
@@ -64,8 +65,8 @@ fn draw(
             let count = done.load(Ordering::Relaxed);
             let elapsed = start.elapsed();
             let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-            shown.set_position(if total.is_some() { count } else { elapsed_ms });
-            shown.set_message(format!("{count}, {:.0}/s", count as f64 / elapsed.as_secs_f64()));
+            task_bar.set_position(if total.is_some() { count } else { elapsed_ms });
+            task_bar.set_message(format!("{count}, {:.0}/s", count as f64 / elapsed.as_secs_f64()));
         }
     });
     (bar, task.abort_handle())

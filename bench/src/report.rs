@@ -37,12 +37,14 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         outcome.workload.clone(),
         format!("{} clients, {} connections", outcome.clients, outcome.connections),
     ]);
-    let done = number(outcome.operations as f64);
+
+    let operations = number(outcome.operations as f64);
     let seconds = outcome.span.elapsed.as_secs_f64();
     let rate =
         if outcome.has_throughput { format!(": {}/s", number(outcome.per_second())) } else { String::new() };
-    lines.row(vec![outcome.unit.to_owned(), format!("{done} in {seconds:.2} s{rate}")]);
+    lines.row(vec![outcome.unit.to_owned(), format!("{operations} in {seconds:.2} s{rate}")]);
     lines.row(vec!["errors".to_owned(), errors_text(&outcome.errors)]);
+
     if let Some(server) = outcome.span.server {
         let cpu = cpu_text(
             outcome.server_cpu_us().filter(|_| outcome.has_throughput),
@@ -56,17 +58,20 @@ pub(crate) fn text(outcome: &Outcome) -> String {
             lines.row(vec!["busiest thread".to_owned(), text]);
         }
     }
+
     let client_cores = outcome.span.client_cpu.as_secs_f64() / seconds;
     lines.row(vec![
         "client".to_owned(),
         cpu_text(outcome.has_throughput.then(|| outcome.client_cpu_us()), client_cores),
     ]);
-    for fact in &outcome.facts {
-        lines.row(vec![fact.name.to_owned(), format!("{} {}", number(fact.value), fact.unit)]);
+
+    for metric in &outcome.facts {
+        lines.row(vec![metric.name.to_owned(), format!("{} {}", number(metric.value), metric.unit)]);
     }
     for violation in &outcome.violations {
         lines.row(vec!["BROKEN".to_owned(), violation.clone()]);
     }
+
     let mut text = lines.text().trim_start().to_owned();
     if !outcome.kinds.is_empty() {
         text.push_str(&latencies(outcome).text());
@@ -145,7 +150,7 @@ impl<'a> Object<'a> {
             first_errors: errors().map(|(code, (_, example))| (*code, example.as_str())).collect(),
             latency_us: Latency::of(&outcome.latency),
             kinds: outcome.kinds.iter().map(|(kind, histogram)| (*kind, Latency::of(histogram))).collect(),
-            facts: outcome.facts.iter().map(|fact| (fact.name, fact.value)).collect(),
+            facts: outcome.facts.iter().map(|metric| (metric.name, metric.value)).collect(),
             violations: &outcome.violations,
             server_cpu_us_per_op: outcome.server_cpu_us(),
             server_busiest_thread_us_per_op: outcome.busiest_thread_us(),
@@ -170,14 +175,14 @@ struct Latency {
 
 impl Latency {
     fn of(histogram: &Histogram<u64>) -> Self {
-        let at = |quantile| histogram.value_at_quantile(quantile) as f64;
+        let percentile = |quantile| histogram.value_at_quantile(quantile) as f64;
         Self {
             count: histogram.len(),
             mean: histogram.mean(),
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
-            p999: at(0.999),
+            p50: percentile(0.5),
+            p90: percentile(0.9),
+            p99: percentile(0.99),
+            p999: percentile(0.999),
             max: histogram.max() as f64,
         }
     }
@@ -191,9 +196,10 @@ mod tests {
     use crate::outcome::tests::outcome;
 
     #[test]
-    fn the_table_names_rate_latency_cpu_memory_and_errors() {
+    fn text_report_shows_rate_latency_resources_and_errors() {
         let mut outcome = outcome(1000);
         outcome.errors.add(&Failure::status("14", "no leader"), 2);
+
         let text = text(&outcome);
         for part in
             ["1,000 in 2.00 s: 500/s", "CPU 40 µs/op", "peak RSS 3 MiB", "Unavailable 2 (first: no leader)"]

@@ -26,53 +26,55 @@ const POLL: Duration = Duration::from_millis(2);
 /// Ways to end the servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Ending {
-    /// As a crash would
+    /// SIGKILL, to simulate a crash
     Kill,
-    /// As an operator would
+    /// SIGTERM, for a graceful shutdown
     Term,
 }
 
 /// Loads the data, stops the servers and starts them again. The outcome is that of loading, with
-/// the restart's results as facts.
+/// the restart's results as extra metrics.
 pub(crate) async fn measure(
     cluster: &mut Cluster,
     session: &Session,
     load: &Load,
-    ending: Ending,
+    stop_signal: Ending,
 ) -> Result<Outcome, Failure> {
     let mut outcome = load.run(session).await?;
     let loaded = Sample::of(&cluster.process_ids())?;
-    let signal = if ending == Ending::Kill { Signal::KILL } else { Signal::TERM };
+    let signal = if stop_signal == Ending::Kill { Signal::KILL } else { Signal::TERM };
 
     let started = cluster.restart(signal).await?;
-    let first = session.endpoints[0].clone();
-    let last = session.keys.key(outcome.operations.saturating_sub(1));
-    let read = RangeRequest { key: last, ..Default::default() };
+    let endpoint = session.endpoints[0].clone();
+    let last_key = session.keys.key(outcome.operations.saturating_sub(1));
+    let read = RangeRequest { key: last_key, ..Default::default() };
     let connection = cluster
         .until(POLL, async || {
-            let connection = Connection::open(&first).await?;
+            let connection = Connection::open(&endpoint).await?;
             connection.method(RANGE).call(&read).await.map(|_| connection)
         })
         .await?;
-    let away = started.elapsed();
-    let answering = Sample::of(&cluster.process_ids())?;
+    let downtime = started.elapsed();
+    let restarted = Sample::of(&cluster.process_ids())?;
 
     let (key, range_end) = session.keys.all();
     let count = RangeRequest { key, range_end, count_only: true, ..Default::default() };
-    let found = decode::<RangeResponse>(connection.method(RANGE).call(&count).await?)?.count.unsigned_abs();
-    if found < outcome.operations {
+    let key_count =
+        decode::<RangeResponse>(connection.method(RANGE).call(&count).await?)?.count.unsigned_abs();
+    if key_count < outcome.operations {
         outcome.violations.push(format!(
             "{} of {} keys were lost in the restart",
-            outcome.operations - found,
+            outcome.operations - key_count,
             outcome.operations
         ));
     }
+
     outcome.workload = "restart".to_owned();
     outcome.facts = vec![
-        Metric::lower("restart", "ms", away.as_secs_f64() * 1000.0),
+        Metric::lower("restart", "ms", downtime.as_secs_f64() * 1000.0),
         Metric::lower("RSS loaded", "MiB", loaded.rss_bytes as f64 / MIB),
-        Metric::lower("RSS restarted", "MiB", answering.rss_bytes as f64 / MIB),
-        Metric::lower("CPU to restart", "ms", answering.cpu.as_secs_f64() * 1000.0),
+        Metric::lower("RSS restarted", "MiB", restarted.rss_bytes as f64 / MIB),
+        Metric::lower("CPU to restart", "ms", restarted.cpu.as_secs_f64() * 1000.0),
     ];
     Ok(outcome)
 }

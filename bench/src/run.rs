@@ -1,8 +1,8 @@
 //! One timed run: schedules the requests, decides which ones count, and ends the run.
 //!
-//! Callers take a turn, send a request, and record its latency. Without a rate the loop is closed:
-//! a caller's next turn is due immediately. With a rate, turns are due on a fixed schedule, and
-//! latency counts from the time a turn was *due*. A server that stalls is therefore charged for the
+//! Callers take a ticket, send a request, and record its latency. Without a rate the loop is closed:
+//! a caller's next ticket is due immediately. With a rate, tickets are due on a fixed schedule, and
+//! latency counts from the time a ticket was *due*. A server that stalls is therefore charged for the
 //! requests that it delayed.
 
 use std::future::Future;
@@ -32,7 +32,7 @@ pub(crate) struct Limit {
     pub(crate) duration: Duration,
     /// Time at the start in which requests are sent but not counted.
     pub(crate) warmup: Duration,
-    /// Turns per second over all callers.
+    /// Requests per second over all callers.
     pub(crate) rate: Option<f64>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Run {
 /// Permission to send one request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Turn {
-    /// Number of the turn, from 0, across all callers.
+    /// Number of the ticket, from 0, across all callers.
     pub(crate) number: u64,
     pub(crate) due: Instant,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Turn {
 /// A concurrent caller that sends one request per step.
 pub(crate) trait Caller: Send + 'static {
     /// Sends one request. Returns the kind of response, under which the latency is counted.
-    fn step(&mut self, turn: Turn) -> impl Future<Output = Result<&'static str, Failure>> + Send;
+    fn step(&mut self, ticket: Turn) -> impl Future<Output = Result<&'static str, Failure>> + Send;
 }
 
 /// The counts of a run, and its time span.
@@ -83,6 +83,7 @@ impl Run {
     ) -> Arc<Self> {
         let start = Instant::now();
         let measured_from = start + limit.warmup;
+
         Arc::new(Self {
             start,
             measured_from,
@@ -100,19 +101,19 @@ impl Run {
     /// Spawns a task for each caller, which sends requests until the run is over.
     pub(crate) fn spawn<C: Caller>(self: &Arc<Self>, callers: Vec<C>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        for (lane, caller) in callers.into_iter().enumerate() {
-            tasks.spawn(self.clone().repeat(lane, caller));
+        for (caller_id, caller) in callers.into_iter().enumerate() {
+            tasks.spawn(self.clone().repeat(caller_id, caller));
         }
         tasks
     }
 
-    async fn repeat<C: Caller>(self: Arc<Self>, lane: usize, mut caller: C) {
-        while let Some(turn) = self.turn() {
-            self.wait_until_due(turn).await;
-            match caller.step(turn).await {
-                Ok(kind) => self.record(lane, kind, turn.due),
+    async fn repeat<C: Caller>(self: Arc<Self>, caller_id: usize, mut caller: C) {
+        while let Some(ticket) = self.turn() {
+            self.wait_until_due(ticket).await;
+            match caller.step(ticket).await {
+                Ok(kind) => self.record(caller_id, kind, ticket.due),
                 Err(failure) => {
-                    self.fail(lane, &failure);
+                    self.fail(caller_id, &failure);
                     if failure.is_disconnected() {
                         return;
                     }
@@ -122,32 +123,34 @@ impl Run {
         }
     }
 
-    /// Returns the next turn, or `None` if the run is over.
+    /// Returns the next ticket, or `None` if the run is over.
     pub(crate) fn turn(&self) -> Option<Turn> {
         let now = Instant::now();
         if now >= self.deadline || self.stop.is_set() || self.ended.load(Ordering::Relaxed) {
             return None;
         }
+
         let number = self.turns.fetch_add(1, Ordering::Relaxed);
         if self.limit.total.is_some_and(|total| number >= total) {
             return None;
         }
+
         let due =
             self.limit.rate.map_or(now, |rate| self.start + Duration::from_secs_f64(number as f64 / rate));
         (due < self.deadline).then_some(Turn { number, due })
     }
 
-    /// Ends the run: no more turns are given. Requests that were already sent still count.
+    /// Ends the run: no more tickets are given. Requests that were already sent still count.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until the turn is due or the run is stopped. Returns immediately if the turn is
+    /// Waits until the ticket is due or the run is stopped. Returns immediately if the ticket is
     /// overdue.
-    pub(crate) async fn wait_until_due(&self, turn: Turn) {
-        if self.limit.rate.is_some() && turn.due > Instant::now() {
+    pub(crate) async fn wait_until_due(&self, ticket: Turn) {
+        if self.limit.rate.is_some() && ticket.due > Instant::now() {
             tokio::select! {
-                () = sleep_until(turn.due.into()) => {}
+                () = sleep_until(ticket.due.into()) => {}
                 () = self.stop.wait() => {}
             }
         }
@@ -155,16 +158,16 @@ impl Run {
 
     /// Counts a response to a request that was due at `since`. Requests of the warm-up are not
     /// counted.
-    pub(crate) fn record(&self, lane: usize, kind: &'static str, since: Instant) {
+    pub(crate) fn record(&self, caller_id: usize, kind: &'static str, since: Instant) {
         self.bar.add(1);
         if since >= self.measured_from {
-            self.tally.record(lane, kind, since.elapsed());
+            self.tally.record(caller_id, kind, since.elapsed());
         }
     }
 
     /// Counts a failure, even during the warm-up.
-    pub(crate) fn fail(&self, lane: usize, failure: &Failure) {
-        self.tally.fail(lane, failure);
+    pub(crate) fn fail(&self, caller_id: usize, failure: &Failure) {
+        self.tally.fail(caller_id, failure);
     }
 
     /// Waits for the tasks and then for `tail`, and returns the measurements. Tasks that are still
@@ -181,6 +184,7 @@ impl Run {
                 () = self.stop.wait() => {}
             }
         }
+
         let meter = Meter::begin(self.measured_from, &self.server_pids)?;
         self.join(tasks).await;
         tail.await;
@@ -196,6 +200,7 @@ impl Run {
             sleep(GRACE).await;
         };
         tokio::pin!(overdue);
+
         loop {
             tokio::select! {
                 biased;
@@ -205,8 +210,8 @@ impl Run {
                     Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
                 },
                 () = &mut overdue => {
-                    let late = Failure::unanswered(format!("no answer within {GRACE:?} after the end of the run"));
-                    (0..tasks.len()).for_each(|lane| self.fail(lane, &late));
+                    let failure = Failure::unanswered(format!("no response within {GRACE:?} after the end of the run"));
+                    for caller_id in 0..tasks.len() { self.fail(caller_id, &failure); }
                     return tasks.shutdown().await;
                 }
             }

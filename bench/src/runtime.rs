@@ -11,5 +11,5 @@ pub(crate) fn runtime(threads: u32) -> Result<Runtime, Failure> {
     if threads > 1 {
         builder.worker_threads(threads as usize);
     }
-    builder.enable_all().build().map_err(|e| Failure::setup(format!("start the runtime: {e}")))
+    builder.enable_all().build().map_err(|error| Failure::setup(format!("cannot start the runtime: {error}")))
 }

@@ -57,14 +57,16 @@ impl Session {
         Ok(connections)
     }
 
-    /// Creates one caller per client, distributed over `connections`. `make` receives the
+    /// Creates one caller per client, distributed over `connections`. `new_caller` receives the
     /// connection and the caller's number.
     pub(crate) fn callers<C>(
         &self,
         connections: &[Connection],
-        make: impl Fn(&Connection, usize) -> C,
+        new_caller: impl Fn(&Connection, usize) -> C,
     ) -> Vec<C> {
-        (0..self.load.clients).map(|n| make(&connections[n % connections.len()], n)).collect()
+        (0..self.load.clients)
+            .map(|index| new_caller(&connections[index % connections.len()], index))
+            .collect()
     }
 
     /// Starts a run of this session's clients.
@@ -85,20 +87,24 @@ impl Session {
         run.finish(tasks, async {}).await
     }
 
-    /// Runs `total` turns of preparation as fast as possible. Returns an error if any of them
+    /// Runs `total` preparatory requests as fast as possible. Returns an error if any of them
     /// fails.
     pub(crate) async fn prepare<C: Caller>(
         &self,
         label: &'static str,
         total: u64,
         connections: &[Connection],
-        make: impl Fn(&Connection, usize) -> C,
+        new_caller: impl Fn(&Connection, usize) -> C,
     ) -> Result<Measured, Failure> {
         let limit = Limit { total: Some(total), duration: SETUP_LIMIT, warmup: Duration::ZERO, rate: None };
-        let callers = (0..SETUP_CALLERS).map(|n| make(&connections[n % connections.len()], n)).collect();
+        let callers = (0..SETUP_CALLERS)
+            .map(|index| new_caller(&connections[index % connections.len()], index))
+            .collect();
+
         let run = self.begin(label, limit);
         let tasks = run.spawn(callers);
         let measured = run.finish(tasks, async {}).await?;
+
         match measured.counts.errors.main() {
             Some(failure) => Err(Failure::setup(format!("{label}: {failure}"))),
             None if measured.counts.all().len() < total => {

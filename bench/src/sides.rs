@@ -7,7 +7,7 @@ use crate::comparison::{Comparison, Format};
 
 #[derive(Args)]
 pub(crate) struct SideFlags {
-    /// Command line of server A, the one compared with
+    /// Command line of server A, the baseline
     #[arg(long)]
     a: Template,
 

@@ -50,6 +50,7 @@ impl Meter {
             }
             _ => None,
         };
+
         let client_cpu = Sample::of_self()?.cpu.saturating_sub(self.client.cpu);
         let busiest_thread = ThreadTimes::of(&self.server_pids).busiest_since(&self.threads);
         Ok(Span { elapsed, client_cpu, server, busiest_thread })

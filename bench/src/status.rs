@@ -15,12 +15,12 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// Returns one member's status. Each call uses a new connection, because members may restart
 /// between calls.
 pub(crate) async fn of(endpoint: &Endpoint) -> Result<StatusResponse, Failure> {
-    let asking = async {
+    let request = async {
         let mut status = Connection::open(endpoint).await?.method(STATUS);
         decode(status.call(&StatusRequest::default()).await?)
     };
-    let late = || Failure::unanswered(format!("{endpoint}: no status within {ANSWER_LIMIT:?}"));
-    timeout(ANSWER_LIMIT, asking).await.unwrap_or_else(|_| Err(late()))
+    let timed_out = || Failure::unanswered(format!("{endpoint}: no status within {ANSWER_LIMIT:?}"));
+    timeout(ANSWER_LIMIT, request).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Checks that the member knows a leader and answers a linearizable read.
@@ -42,17 +42,29 @@ pub(crate) async fn leader_among(endpoints: &[Endpoint]) -> Result<usize, Failur
             leaders.push((status.raft_term, number));
         }
     }
-    leaders.into_iter().max().map(|(_, number)| number).ok_or_else(|| Failure::wrong("no member leads"))
+
+    leaders
+        .into_iter()
+        .max()
+        .map(|(_, number)| number)
+        .ok_or_else(|| Failure::wrong("the cluster has no leader"))
 }
 
-/// Returns the highest log index that any member reports, and the highest that any has applied.
-pub(crate) async fn log_end(endpoints: &[Endpoint]) -> Result<(u64, u64), Failure> {
-    let mut ends = Vec::new();
+/// The highest Raft indexes that any member reports.
+pub(crate) struct LogEnd {
+    pub(crate) index: u64,
+    pub(crate) applied_index: u64,
+}
+
+/// Queries all members for the end of the log. Fails only if none responds.
+pub(crate) async fn log_end(endpoints: &[Endpoint]) -> Result<LogEnd, Failure> {
+    let mut highest = None;
     for endpoint in endpoints {
-        if let Ok(status) = of(endpoint).await {
-            ends.push((status.raft_index, status.raft_applied_index));
-        }
+        let Ok(status) = of(endpoint).await else { continue };
+        let end = highest.get_or_insert(LogEnd { index: 0, applied_index: 0 });
+        end.index = end.index.max(status.raft_index);
+        end.applied_index = end.applied_index.max(status.raft_applied_index);
     }
-    let most = ends.into_iter().reduce(|one, other| (one.0.max(other.0), one.1.max(other.1)));
-    most.ok_or_else(|| Failure::unanswered("no member tells how far its log is"))
+
+    highest.ok_or_else(|| Failure::unanswered("no member reported its Raft index"))
 }

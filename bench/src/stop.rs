@@ -13,10 +13,11 @@ impl Stop {
     /// Returns a stop signal that is set by SIGINT, SIGTERM or SIGHUP. A second signal kills the
     /// started servers and exits immediately.
     pub(crate) fn on_signals() -> std::io::Result<Self> {
-        let (thrown, stop) = watch::channel(false);
+        let (sender, stop) = watch::channel(false);
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut hang_up = signal(SignalKind::hangup())?;
+
         tokio::spawn(async move {
             loop {
                 tokio::select! {
@@ -24,7 +25,7 @@ impl Stop {
                     _ = terminate.recv() => {}
                     _ = hang_up.recv() => {}
                 }
-                if thrown.send_replace(true) {
+                if sender.send_replace(true) {
                     child::kill_all();
                     std::process::exit(130);
                 }
@@ -39,7 +40,7 @@ impl Stop {
 
     /// Waits until the stop signal is set.
     pub(crate) async fn wait(&self) {
-        if self.0.clone().wait_for(|thrown| *thrown).await.is_err() {
+        if self.0.clone().wait_for(|is_set| *is_set).await.is_err() {
             std::future::pending::<()>().await;
         }
     }

@@ -21,8 +21,11 @@ impl Table {
     pub(crate) fn text(&self) -> String {
         let widths = self.widths();
         let line = |row: &Vec<String>| {
-            let cells =
-                row.iter().zip(&widths).enumerate().map(|(n, (cell, width))| self.pad(n, cell, *width));
+            let cells = row
+                .iter()
+                .zip(&widths)
+                .enumerate()
+                .map(|(index, (cell, width))| self.pad(index, cell, *width));
             cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
         };
         self.rows.iter().map(line).collect()
@@ -32,13 +35,17 @@ impl Table {
         let widths = self.widths();
         let mut lines = Vec::new();
         for row in &self.rows {
-            let cells =
-                row.iter().zip(&widths).enumerate().map(|(n, (cell, width))| self.pad(n, cell, *width));
+            let cells = row
+                .iter()
+                .zip(&widths)
+                .enumerate()
+                .map(|(index, (cell, width))| self.pad(index, cell, *width));
             lines.push(format!("| {} |\n", cells.collect::<Vec<_>>().join(" | ")));
         }
-        let rule = widths.iter().enumerate().map(|(n, width)| {
+
+        let rule = widths.iter().enumerate().map(|(index, width)| {
             let dashes = "-".repeat(width.saturating_sub(1).max(2));
-            if n < self.left { format!(":{dashes}") } else { format!("{dashes}:") }
+            if index < self.left { format!(":{dashes}") } else { format!("{dashes}:") }
         });
         lines.insert(1, format!("| {} |\n", rule.collect::<Vec<_>>().join(" | ")));
         lines.concat()
@@ -46,9 +53,10 @@ impl Table {
 
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width =
-            |n: usize| self.rows.iter().filter_map(|row| row.get(n)).map(|cell| cell.chars().count()).max();
-        (0..columns).map(|n| width(n).unwrap_or(0)).collect()
+        let width = |index: usize| {
+            self.rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.chars().count()).max()
+        };
+        (0..columns).map(|index| width(index).unwrap_or(0)).collect()
     }
 
     fn pad(&self, column: usize, cell: &str, width: usize) -> String {
@@ -60,9 +68,9 @@ impl Table {
 /// numbers.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
-        size if size >= 100.0 || size.fract() == 0.0 => grouped(value.round() as i64),
-        size if size >= 10.0 => format!("{value:.1}"),
-        size if size >= 1.0 => format!("{value:.2}"),
+        magnitude if magnitude >= 100.0 || magnitude.fract() == 0.0 => grouped(value.round() as i64),
+        magnitude if magnitude >= 10.0 => format!("{value:.1}"),
+        magnitude if magnitude >= 1.0 => format!("{value:.2}"),
         _ => format!("{value:.3}"),
     }
 }
@@ -70,8 +78,9 @@ pub(crate) fn number(value: f64) -> String {
 fn grouped(value: i64) -> String {
     let digits = value.unsigned_abs().to_string();
     let mut text = String::from(if value < 0 { "-" } else { "" });
-    for (n, digit) in digits.chars().enumerate() {
-        if n > 0 && (digits.len() - n).is_multiple_of(3) {
+
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -91,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn words_go_left_and_numbers_right() {
+    fn text_is_left_aligned_and_numbers_right_aligned() {
         assert_eq!(sample().text(), "name             µs\nput           1,234\nserializable      7\n");
     }
 
@@ -104,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_keep_what_matters() {
+    fn number_groups_digits_and_rounds_by_magnitude() {
         let cases =
             [(0.0, "0"), (64.0, "64"), (0.1234, "0.123"), (1.234, "1.23"), (12.34, "12.3"), (123.4, "123")];
         for (value, text) in

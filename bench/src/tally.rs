@@ -38,27 +38,27 @@ impl Tally {
         Self { shards: (0..callers.clamp(1, SHARDS_MAX)).map(|_| Mutex::default()).collect() }
     }
 
-    /// Counts a response of `kind` for caller number `lane`.
-    pub(crate) fn record(&self, lane: usize, kind: &'static str, latency: Duration) {
-        self.with(lane, |counts| counts.record(kind, latency));
+    /// Counts a response of `kind` for caller number `caller_id`.
+    pub(crate) fn record(&self, caller_id: usize, kind: &'static str, latency: Duration) {
+        self.with(caller_id, |counts| counts.record(kind, latency));
     }
 
-    pub(crate) fn fail(&self, lane: usize, failure: &Failure) {
-        self.with(lane, |counts| counts.errors.add(failure, 1));
+    pub(crate) fn fail(&self, caller_id: usize, failure: &Failure) {
+        self.with(caller_id, |counts| counts.errors.add(failure, 1));
     }
 
     /// Removes and returns everything counted so far.
     pub(crate) fn take(&self) -> Counts {
         let mut sum = Counts::default();
         for shard in &self.shards {
-            sum.merge(std::mem::take(&mut *shard.lock().expect("nothing panics while counting")));
+            sum.merge(std::mem::take(&mut *shard.lock().expect("the mutex is not poisoned")));
         }
         sum
     }
 
-    fn with(&self, lane: usize, count: impl FnOnce(&mut Counts)) {
-        let shard = &self.shards[lane % self.shards.len()];
-        count(&mut shard.lock().expect("nothing panics while counting"));
+    fn with(&self, caller_id: usize, count: impl FnOnce(&mut Counts)) {
+        let shard = &self.shards[caller_id % self.shards.len()];
+        count(&mut shard.lock().expect("the mutex is not poisoned"));
     }
 }
 
@@ -90,11 +90,11 @@ impl Counts {
     }
 
     fn histogram(&mut self, kind: &'static str) -> &mut Histogram<u64> {
-        let at = self.kinds.iter().position(|(name, _)| *name == kind).unwrap_or_else(|| {
+        let index = self.kinds.iter().position(|(name, _)| *name == kind).unwrap_or_else(|| {
             self.kinds.push((kind, empty_histogram()));
             self.kinds.len() - 1
         });
-        &mut self.kinds[at].1
+        &mut self.kinds[index].1
     }
 }
 
@@ -129,16 +129,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_add_up() {
+    fn take_merges_all_shards() {
         let tally = Tally::new(100);
-        for lane in 0..100 {
+        for caller_id in 0..100 {
             tally.record(
-                lane,
-                if lane % 2 == 0 { "grant" } else { "revoke" },
-                Duration::from_micros(lane as u64),
+                caller_id,
+                if caller_id % 2 == 0 { "grant" } else { "revoke" },
+                Duration::from_micros(caller_id as u64),
             );
-            tally.fail(lane, &Failure::status("14", "gone"));
+            tally.fail(caller_id, &Failure::status("14", "gone"));
         }
+
         let counts = tally.take();
         assert_eq!((counts.count("grant"), counts.count("revoke"), counts.count("put")), (50, 50, 0));
         assert_eq!((counts.all().len(), counts.all().max(), counts.all().min()), (100, 99, 1));
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_latencies_are_cut_not_lost() {
+    fn latencies_above_the_maximum_are_clamped() {
         let mut counts = Counts::default();
         counts.record("put", Duration::from_secs(86_400));
         assert_eq!(counts.count("put"), 1);

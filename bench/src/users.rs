@@ -20,6 +20,7 @@ const PASSWORD: &str = "tenure-bench";
 /// that user's name and password. May be repeated after a failure.
 pub(crate) async fn set_up(endpoint: &Endpoint) -> Result<(String, String), Failure> {
     let connection = Connection::open(endpoint).await?;
+
     for name in [ROOT, USER] {
         let user = AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
         ask(&connection, "/etcdserverpb.Auth/UserAdd", &user).await?;
@@ -27,11 +28,13 @@ pub(crate) async fn set_up(endpoint: &Endpoint) -> Result<(String, String), Fail
         let grant = AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
         ask(&connection, "/etcdserverpb.Auth/UserGrantRole", &grant).await?;
     }
+
     // In etcd's interface, an interval from and to a zero byte holds every key.
     let every_key =
         Permission { perm_type: Type::Readwrite.into(), key: "\0".into(), range_end: "\0".into() };
     let grant = AuthRoleGrantPermissionRequest { name: USER.into(), perm: Some(every_key) };
     ask(&connection, "/etcdserverpb.Auth/RoleGrantPermission", &grant).await?;
+
     ask(&connection, "/etcdserverpb.Auth/AuthEnable", &AuthEnableRequest {}).await?;
     Ok((USER.to_owned(), PASSWORD.to_owned()))
 }
@@ -40,6 +43,6 @@ pub(crate) async fn set_up(endpoint: &Endpoint) -> Result<(String, String), Fail
 async fn ask(connection: &Connection, path: &'static str, message: &impl Message) -> Result<(), Failure> {
     match connection.method(path).call(message).await {
         Err(failure) if failure.message.contains("already exists") => Ok(()),
-        done => done.map(drop),
+        result => result.map(drop),
     }
 }

@@ -61,8 +61,9 @@ impl Clients {
             observations
         });
 
-        let late = |_| Failure::unanswered(format!("the bystanders got no lease within {START_LIMIT:?}"));
-        let started = tokio::time::timeout(START_LIMIT, started).await.map_err(late)?;
+        let timed_out =
+            |_| Failure::unanswered(format!("the bystanders got no lease within {START_LIMIT:?}"));
+        let started = tokio::time::timeout(START_LIMIT, started).await.map_err(timed_out)?;
         started.expect("the thread reports its start")?;
         Ok(Self { finishing, cancel, thread })
     }

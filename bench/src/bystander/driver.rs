@@ -30,11 +30,11 @@ const CONNECTIONS_MAX: usize = 64;
 
 #[derive(Args)]
 pub(super) struct Settings {
-    /// Keys of 1 KiB that the jobs work on
+    /// Number of 1 KiB keys that the jobs work on
     #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10..=100_000_000))]
     pub(super) keys: u64,
 
-    /// Leases of the jobs lease-list and mass-expiry
+    /// Number of leases for the jobs lease-list and mass-expiry
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub(super) leases: u64,
 

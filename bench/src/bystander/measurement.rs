@@ -54,7 +54,7 @@ impl Measurement {
             let prepared = Watchdog::new(cluster, settings)?.supervise(job.prepare(&driver)).await;
             prepared
                 .flatten()
-                .map_err(|failure| Failure::setup(format!("load the data: {}", failure.message)))?;
+                .map_err(|failure| Failure::setup(format!("cannot load the data: {}", failure.message)))?;
             sleep(settings.settle).await;
         }
 

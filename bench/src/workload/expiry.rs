@@ -27,16 +27,16 @@ use crate::workload::watch::Stream;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Expiry {
-    /// Leases, each with a key
+    /// Number of leases, each with a key
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) leases: u64,
 
-    /// Time to live of the leases in seconds; granting them all must take less
+    /// Lease TTL in seconds; must exceed the time to grant all leases
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(i64).range(1..=3600))]
     pub(crate) ttl: i64,
 
-    /// Seconds after the last lease was due until the missing ones count as never expired
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    /// Seconds to wait after the last lease is due before reporting leases as never expired
+    #[arg(long = "patience", value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) patience: u64,
 }
 
@@ -64,41 +64,44 @@ impl Expiry {
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
         let deletions = Arc::new(Mutex::new(vec![None; self.leases as usize]));
-        let noting = tokio::spawn(note_deletions(stream, keys.clone(), deletions.clone()));
+        let recorder = tokio::spawn(note_deletions(stream, keys.clone(), deletions.clone()));
 
         let meter = Meter::begin(Instant::now(), &session.server_pids)?;
         let grants = grant_with_keys(session, &connections, &keys, self.ttl).await?;
-        let last =
+
+        let last_expiry =
             grants.iter().map(|granted| granted.answered + granted.ttl).max().unwrap_or_else(Instant::now);
-        let deadline = last + Duration::from_secs(self.patience);
+        let deadline = last_expiry + Duration::from_secs(self.patience);
         let bar =
             session.progress.start("expiring", None, deadline.saturating_duration_since(Instant::now()));
-        let abort = noting.abort_handle();
+
+        let abort = recorder.abort_handle();
         tokio::select! {
-            noted = noting => noted.map_err(|e| Failure::setup(e.to_string()))??,
+            result = recorder => result.map_err(|error| Failure::setup(error.to_string()))??,
             () = sleep_until(deadline.into()) => {}
             () = session.stop.wait() => {}
         }
         abort.abort();
         drop(bar);
 
-        let deletions = deletions.lock().expect("nothing panics while noting a deletion").clone();
+        let deletions = deletions.lock().expect("the mutex is not poisoned").clone();
         Ok(self.outcome(session, Verdict::of(&grants, &deletions), meter.end()?))
     }
 
-    fn outcome(&self, session: &Session, verdict: Verdict, span: Span) -> Outcome {
-        let early = verdict.early;
-        let never = verdict.never;
-        let counts = verdict.lateness.clone();
-        let mut outcome = Outcome::of_requests(session, "expiry", Measured { counts, span });
+    fn outcome(&self, session: &Session, stats: Verdict, usage: Span) -> Outcome {
+        let early = stats.early;
+        let unexpired = stats.never;
+        let counts = stats.lateness.clone();
+
+        let mut outcome = Outcome::of_requests(session, "expiry", Measured { counts, span: usage });
         outcome.unit = "leases";
         outcome.has_throughput = false;
         outcome.facts = vec![
             Metric::lower("last late", "ms", outcome.latency.max() as f64 / 1000.0),
             Metric::lower("early", "leases", early as f64),
-            Metric::lower("never", "leases", never as f64),
+            Metric::lower("never", "leases", unexpired as f64),
         ];
-        verdict.complain(session, self.patience, &mut outcome);
+        stats.complain(session, self.patience, &mut outcome);
         outcome
     }
 }
@@ -112,17 +115,18 @@ pub(super) async fn grant_with_keys(
 ) -> Result<Vec<Granted>, Failure> {
     let grants = Arc::new(Mutex::new(vec![None; keys.count as usize]));
     let values = session.values();
-    let make = |connection: &Connection, n| Lessee {
+    let new_caller = |connection: &Connection, index| Lessee {
         grant: connection.method(LEASE_GRANT),
         put: connection.method(PUT),
         keys: keys.clone(),
         values: values.clone(),
-        random: session.random(n),
+        random: session.random(index),
         ttl,
         grants: grants.clone(),
     };
-    session.prepare("granting", keys.count, connections, make).await?;
-    let grants = grants.lock().expect("nothing panics while noting a grant").clone();
+
+    session.prepare("granting", keys.count, connections, new_caller).await?;
+    let grants = grants.lock().expect("the mutex is not poisoned").clone();
     Ok(grants.into_iter().flatten().collect())
 }
 
@@ -136,7 +140,8 @@ pub(super) async fn note_deletions(
     while missing > 0 {
         let response = stream.next().await?;
         let now = Instant::now();
-        let mut deletions = deletions.lock().expect("nothing panics while noting a deletion");
+
+        let mut deletions = deletions.lock().expect("the mutex is not poisoned");
         let deleted = response.events.iter().filter(|event| event.r#type() == EventType::Delete);
         for number in deleted.filter_map(|event| keys.number_of(&event.kv.as_ref()?.key)) {
             missing -= u64::from(deletions[number as usize].replace(now).is_none());
@@ -154,28 +159,28 @@ pub(super) struct Verdict {
 
 impl Verdict {
     pub(super) fn of(grants: &[Granted], deletions: &[Option<Instant>]) -> Self {
-        let mut verdict = Self { lateness: Counts::default(), early: 0, never: 0 };
+        let mut stats = Self { lateness: Counts::default(), early: 0, never: 0 };
         for (granted, deleted) in grants.iter().zip(deletions) {
             let Some(deleted) = deleted else {
-                verdict.never += 1;
+                stats.never += 1;
                 continue;
             };
-            verdict.early += u64::from(*deleted < granted.sent + granted.ttl);
+            stats.early += u64::from(*deleted < granted.sent + granted.ttl);
             let late = deleted.saturating_duration_since(granted.answered + granted.ttl);
-            verdict.lateness.record("late", late);
+            stats.lateness.record("late", late);
         }
-        verdict
+        stats
     }
 
     /// Adds the broken guarantees to the outcome.
-    pub(super) fn complain(&self, session: &Session, patience_s: u64, outcome: &mut Outcome) {
+    pub(super) fn complain(&self, session: &Session, timeout_s: u64, outcome: &mut Outcome) {
         let early = self.early;
-        let never = self.never;
+        let unexpired = self.never;
         if early > 0 {
             outcome.violations.push(format!("{early} leases expired before their time"));
         }
-        if never > 0 && !session.stop.is_set() {
-            outcome.violations.push(format!("{never} leases had not expired {patience_s} s late"));
+        if unexpired > 0 && !session.stop.is_set() {
+            outcome.violations.push(format!("{unexpired} leases had not expired {timeout_s} s late"));
         }
     }
 }
@@ -191,20 +196,22 @@ struct Lessee {
 }
 
 impl Caller for Lessee {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
         let sent = Instant::now();
         let granted = lease::grant(&mut self.grant, self.ttl).await?;
-        let answered = Instant::now();
+        let received = Instant::now();
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
+
         let put = PutRequest {
-            key: self.keys.key(turn.number),
+            key: self.keys.key(ticket.number),
             value: self.values.random(&mut self.random),
             lease: granted.id,
             ..Default::default()
         };
         self.put.call(&put).await?;
-        let mut grants = self.grants.lock().expect("nothing panics while noting a grant");
-        grants[turn.number as usize] = Some(Granted { id: granted.id, sent, answered, ttl });
+
+        let mut grants = self.grants.lock().expect("the mutex is not poisoned");
+        grants[ticket.number as usize] = Some(Granted { id: granted.id, sent, answered: received, ttl });
         Ok("grant")
     }
 }
@@ -214,14 +221,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn early_is_counted_from_sending_and_late_from_the_answer() {
+    fn early_counts_from_request_and_late_from_response() {
         let sent = Instant::now();
         let at = |ms| sent + Duration::from_millis(ms);
         let granted = Granted { id: 1, sent, answered: at(100), ttl: Duration::from_secs(1) };
         let deletions = [Some(at(999)), Some(at(1000)), Some(at(1050)), Some(at(1600)), None];
-        let verdict = Verdict::of(&[granted; 5], &deletions);
-        assert_eq!((verdict.early, verdict.never, verdict.lateness.all().len()), (1, 1, 4));
-        assert!((499_000..=501_000).contains(&verdict.lateness.all().max()));
-        assert_eq!(verdict.lateness.all().value_at_quantile(0.5), 1);
+
+        let stats = Verdict::of(&[granted; 5], &deletions);
+        assert_eq!((stats.early, stats.never, stats.lateness.all().len()), (1, 1, 4));
+        assert!((499_000..=501_000).contains(&stats.lateness.all().max()));
+        assert_eq!(stats.lateness.all().value_at_quantile(0.5), 1);
     }
 }

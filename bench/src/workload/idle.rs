@@ -28,18 +28,18 @@ const TTL_S: i64 = 7 * 24 * 3600;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Idle {
     /// Objects to hold open
-    #[arg(long, value_enum, default_value_t = What::Leases)]
+    #[arg(long = "what", value_name = "KIND", value_enum, default_value_t = What::Leases)]
     pub(crate) what: What,
 
-    /// Number of them
+    /// Number of objects
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub(crate) count: u32,
 
-    /// Streams the watchers are spread over [default: one per connection]
+    /// Number of watch streams [default: one per connection]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) streams: Option<u32>,
 
-    /// Time to hold them before memory is read
+    /// Time to hold the objects before measuring memory
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub(crate) hold: Duration,
 }
@@ -55,22 +55,25 @@ impl Idle {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let before = Sample::of(&session.server_pids)?;
-        let span = match self.what {
+        let usage = match self.what {
             What::Leases => self.hold_leases(session, &connections).await?,
             What::Watchers => self.hold_watchers(session, &connections).await?,
         };
+
         let name = if self.what == What::Leases { "idle-leases" } else { "idle-watchers" };
-        let mut outcome = Outcome::of_requests(session, name, Measured { counts: Counts::default(), span });
+        let mut outcome =
+            Outcome::of_requests(session, name, Measured { counts: Counts::default(), span: usage });
         outcome.operations = u64::from(self.count);
         outcome.unit = "held";
         outcome.has_throughput = false;
-        if let Some(server) = span.server {
-            let grown = server.rss_bytes as f64 - before.rss_bytes as f64;
-            let cores = server.cpu.as_secs_f64() / span.elapsed.as_secs_f64();
+
+        if let Some(server) = usage.server {
+            let growth = server.rss_bytes as f64 - before.rss_bytes as f64;
+            let cores = server.cpu.as_secs_f64() / usage.elapsed.as_secs_f64();
             outcome.facts = vec![
                 Metric::lower("RSS before", "MiB", before.rss_bytes as f64 / MIB),
                 Metric::lower("RSS held", "MiB", server.rss_bytes as f64 / MIB),
-                Metric::lower("RSS for each", "bytes", grown / f64::from(self.count)),
+                Metric::lower("RSS for each", "bytes", growth / f64::from(self.count)),
                 Metric::lower("CPU held", "% of a core", cores * 100.0),
             ];
         }
@@ -79,28 +82,31 @@ impl Idle {
 
     async fn hold_leases(&self, session: &Session, connections: &[Connection]) -> Result<Span, Failure> {
         let ids = lease::grant_many(session, connections, self.count as usize, TTL_S).await?;
-        let span = self.hold(session, JoinSet::new()).await?;
+        let usage = self.hold(session, JoinSet::new()).await?;
+
         let mut time_to_live = connections[0].method(LEASE_TIME_TO_LIVE);
         for id in [ids.first(), ids.last()].into_iter().flatten() {
             let request = LeaseTimeToLiveRequest { id: *id, keys: false };
-            let left: LeaseTimeToLiveResponse = decode(time_to_live.call(&request).await?)?;
-            if left.ttl <= 0 {
-                return Err(Failure::wrong(format!("lease {id:x} is gone before its time")));
+            let response: LeaseTimeToLiveResponse = decode(time_to_live.call(&request).await?)?;
+            if response.ttl <= 0 {
+                return Err(Failure::wrong(format!("lease {id:x} expired early")));
             }
         }
+
         lease::revoke_many(session, connections, ids).await?;
-        Ok(span)
+        Ok(usage)
     }
 
     async fn hold_watchers(&self, session: &Session, connections: &[Connection]) -> Result<Span, Failure> {
         let count = self.count as usize;
         let streams = self.streams.map_or(connections.len(), |streams| streams as usize).min(count);
-        let mut held = JoinSet::new();
-        for n in 0..streams {
+
+        let mut tasks = JoinSet::new();
+        for index in 0..streams {
             let keys =
-                (n..count).step_by(streams).map(|number| (session.keys.key(number as u64), Bytes::new()));
-            let mut stream = Stream::open(&connections[n % connections.len()], keys).await?;
-            held.spawn(async move {
+                (index..count).step_by(streams).map(|number| (session.keys.key(number as u64), Bytes::new()));
+            let mut stream = Stream::open(&connections[index % connections.len()], keys).await?;
+            tasks.spawn(async move {
                 loop {
                     if let Err(failure) = stream.next().await {
                         return failure;
@@ -108,17 +114,19 @@ impl Idle {
                 }
             });
         }
-        self.hold(session, held).await
+
+        self.hold(session, tasks).await
     }
 
     /// Waits for the hold time and measures it. Returns an error if a stream ends meanwhile.
     async fn hold(&self, session: &Session, mut streams: JoinSet<Failure>) -> Result<Span, Failure> {
         let bar = session.progress.start("holding", None, self.hold);
         let meter = Meter::begin(Instant::now(), &session.server_pids)?;
+
         tokio::select! {
             () = sleep(self.hold) => {}
             () = session.stop.wait() => {}
-            Some(ended) = streams.join_next() => return Err(ended.unwrap_or_else(|e| Failure::setup(e.to_string()))),
+            Some(ended) = streams.join_next() => return Err(ended.unwrap_or_else(|error| Failure::setup(error.to_string()))),
         }
         drop(bar);
         meter.end()

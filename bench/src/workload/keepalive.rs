@@ -19,15 +19,15 @@ use crate::workload::lease;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Keepalive {
-    /// Leases renewed in turn
+    /// Number of leases, renewed round-robin
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) leases: u32,
 
-    /// Streams the leases are spread over [default: one per connection]
+    /// Number of keepalive streams [default: one per connection]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) streams: Option<u32>,
 
-    /// Renewals a stream leaves unanswered at most
+    /// Maximum number of renewals in flight per stream
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) window: u32,
 
@@ -50,24 +50,27 @@ impl Keepalive {
             self.streams.map_or(session.load.connections, |streams| streams as usize).min(leases.len());
 
         let mut renewers = Vec::with_capacity(streams);
-        for n in 0..streams {
-            let mine = leases.iter().skip(n).step_by(streams).copied().collect();
-            let (out, incoming) = connections[n % connections.len()].method(LEASE_KEEP_ALIVE).open().await?;
-            renewers.push(Renewer::new(out, incoming, mine, self.window as usize));
+        for index in 0..streams {
+            let assigned = leases.iter().skip(index).step_by(streams).copied().collect();
+            let (outgoing, incoming) =
+                connections[index % connections.len()].method(LEASE_KEEP_ALIVE).open().await?;
+            renewers.push(Renewer::new(outgoing, incoming, assigned, self.window as usize));
         }
 
         let run = session.begin("keepalive", session.load.limit.clone());
         let mut tasks = JoinSet::new();
-        for (lane, renewer) in renewers.into_iter().enumerate() {
+        for (caller_id, renewer) in renewers.into_iter().enumerate() {
             let run = run.clone();
             tasks.spawn(async move {
-                if let Err(failure) = renewer.renew(&run, lane).await {
-                    run.fail(lane, &failure);
+                if let Err(failure) = renewer.renew(&run, caller_id).await {
+                    run.fail(caller_id, &failure);
                 }
             });
         }
+
         let measured = run.finish(tasks, async {}).await?;
         lease::revoke_many(session, &connections, leases).await?;
+
         let mut outcome = Outcome::of_requests(session, "keepalive", measured);
         outcome.unit = "renewals";
         Ok(outcome)
@@ -88,11 +91,11 @@ struct Renewer {
 }
 
 impl Renewer {
-    fn new(out: Outgoing, incoming: Incoming, leases: Vec<i64>, window: usize) -> Self {
+    fn new(outgoing: Outgoing, incoming: Incoming, leases: Vec<i64>, window: usize) -> Self {
         Self {
-            out,
+            out: outgoing,
             incoming,
-            places: leases.iter().enumerate().map(|(place, id)| (*id, place)).collect(),
+            places: leases.iter().enumerate().map(|(index, id)| (*id, index)).collect(),
             due: vec![None; leases.len()],
             unanswered: 0,
             window: window.min(leases.len()),
@@ -101,59 +104,64 @@ impl Renewer {
         }
     }
 
-    async fn renew(mut self, run: &Arc<Run>, lane: usize) -> Result<(), Failure> {
-        let mut turn = None;
-        let mut over = false;
+    async fn renew(mut self, run: &Arc<Run>, caller_id: usize) -> Result<(), Failure> {
+        let mut ticket = None;
+        let mut is_finished = false;
+
         loop {
-            if turn.is_none() && !over && self.unanswered < self.window {
-                turn = run.turn();
-                over = turn.is_none();
+            if ticket.is_none() && !is_finished && self.unanswered < self.window {
+                ticket = run.turn();
+                is_finished = ticket.is_none();
             }
-            if over && self.unanswered == 0 {
+            if is_finished && self.unanswered == 0 {
                 return Ok(());
             }
+
             tokio::select! {
-                biased;
-                answer = self.incoming.next(), if self.unanswered > 0 => {
-                    let answer = answer?.ok_or_else(|| Failure::disconnected("the server ended the keepalive stream"))?;
-                    self.answered(decode(answer)?, run, lane);
-                }
-                () = wait(run, turn), if turn.is_some() => {
-                    turn.take().map_or(Ok(()), |turn| self.send(turn))?;
-                }
+                            biased;
+                            response = self.incoming.next(), if self.unanswered > 0 => {
+                                let response = response?.ok_or_else(|| Failure::disconnected("the server ended the keepalive stream"))?;
+                                self.answered(decode(response)?, run, caller_id);
+                            }
+                            () = wait(run, ticket), if ticket.is_some() => {
+            if let Some(ticket) = ticket.take() {
+                self.send(ticket)?;
             }
+                            }
+                        }
         }
     }
 
     /// Renews the next lease without an unanswered renewal. The window ensures that there is one.
-    fn send(&mut self, turn: Turn) -> Result<(), Failure> {
+    fn send(&mut self, ticket: Turn) -> Result<(), Failure> {
         while self.due[self.next].is_some() {
             self.next = (self.next + 1) % self.leases.len();
         }
-        self.due[self.next] = Some(turn.due);
+        self.due[self.next] = Some(ticket.due);
         self.unanswered += 1;
         self.out.send(&LeaseKeepAliveRequest { id: self.leases[self.next] })
     }
 
-    fn answered(&mut self, answer: LeaseKeepAliveResponse, run: &Run, lane: usize) {
-        let due = self.places.get(&answer.id).and_then(|place| self.due[*place].take());
+    fn answered(&mut self, response: LeaseKeepAliveResponse, run: &Run, caller_id: usize) {
+        let due = self.places.get(&response.id).and_then(|index| self.due[*index].take());
         let Some(due) = due else {
             return run.fail(
-                lane,
-                &Failure::wrong(format!("an answer for lease {:x}, which was not asked", answer.id)),
+                caller_id,
+                &Failure::wrong(format!("unexpected keepalive response for lease {:x}", response.id)),
             );
         };
+
         self.unanswered -= 1;
-        if answer.ttl > 0 {
-            run.record(lane, "renewal", due);
+        if response.ttl > 0 {
+            run.record(caller_id, "renewal", due);
         } else {
-            run.fail(lane, &Failure::wrong(format!("lease {:x} is gone before its time", answer.id)));
+            run.fail(caller_id, &Failure::wrong(format!("lease {:x} expired early", response.id)));
         }
     }
 }
 
-async fn wait(run: &Run, turn: Option<Turn>) {
-    if let Some(turn) = turn {
-        run.wait_until_due(turn).await;
+async fn wait(run: &Run, ticket: Option<Turn>) {
+    if let Some(ticket) = ticket {
+        run.wait_until_due(ticket).await;
     }
 }

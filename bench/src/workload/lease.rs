@@ -34,6 +34,7 @@ impl Lease {
             ttl: self.ttl,
             held: None,
         });
+
         let measured = session.drive("lease", callers).await?;
         Ok(Outcome::of_requests(session, "lease", measured))
     }
@@ -65,7 +66,7 @@ impl Caller for Lessee {
 pub(crate) async fn grant(method: &mut Method, ttl: i64) -> Result<LeaseGrantResponse, Failure> {
     let granted: LeaseGrantResponse = decode(method.call(&LeaseGrantRequest { ttl, id: 0 }).await?)?;
     if granted.id == 0 || granted.ttl < ttl {
-        return Err(Failure::wrong(format!("a lease of {ttl} s was granted as {granted:?}")));
+        return Err(Failure::wrong(format!("invalid grant for a TTL of {ttl} s: {granted:?}")));
     }
     Ok(granted)
 }
@@ -78,10 +79,10 @@ pub(crate) async fn grant_many(
     ttl: i64,
 ) -> Result<Vec<i64>, Failure> {
     let ids = Arc::new(Mutex::new(Vec::with_capacity(count)));
-    let make =
+    let new_caller =
         |connection: &Connection, _| Granter { grant: connection.method(LEASE_GRANT), ttl, ids: ids.clone() };
-    session.prepare("granting", count as u64, connections, make).await?;
-    Ok(std::mem::take(&mut *ids.lock().expect("nothing panics while adding an id")))
+    session.prepare("granting", count as u64, connections, new_caller).await?;
+    Ok(std::mem::take(&mut *ids.lock().expect("the mutex is not poisoned")))
 }
 
 /// Revokes the leases as fast as possible.
@@ -92,9 +93,9 @@ pub(crate) async fn revoke_many(
 ) -> Result<(), Failure> {
     let count = ids.len() as u64;
     let ids = Arc::new(ids);
-    let make =
+    let new_caller =
         |connection: &Connection, _| Revoker { revoke: connection.method(LEASE_REVOKE), ids: ids.clone() };
-    session.prepare("revoking", count, connections, make).await.map(drop)
+    session.prepare("revoking", count, connections, new_caller).await.map(drop)
 }
 
 struct Granter {
@@ -106,7 +107,7 @@ struct Granter {
 impl Caller for Granter {
     async fn step(&mut self, _: Turn) -> Result<&'static str, Failure> {
         let id = grant(&mut self.grant, self.ttl).await?.id;
-        self.ids.lock().expect("nothing panics while adding an id").push(id);
+        self.ids.lock().expect("the mutex is not poisoned").push(id);
         Ok("grant")
     }
 }
@@ -117,8 +118,8 @@ struct Revoker {
 }
 
 impl Caller for Revoker {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        self.revoke.call(&LeaseRevokeRequest { id: self.ids[turn.number as usize] }).await?;
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        self.revoke.call(&LeaseRevokeRequest { id: self.ids[ticket.number as usize] }).await?;
         Ok("revoke")
     }
 }

@@ -24,7 +24,7 @@ const BATCH_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Load {
-    /// Keys written by one request; above 1 it is a transaction of puts
+    /// Keys per request; more than one are written in a transaction
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=BATCH_MAX))]
     pub(crate) batch: u64,
 }
@@ -47,9 +47,10 @@ impl Load {
 
         let values = session.values();
         let written = Arc::new(AtomicU64::new(0));
-        let callers = session.callers(&connections, |connection, n| {
-            Filler::new(session, connection, n, batch, values.clone(), written.clone())
+        let callers = session.callers(&connections, |connection, index| {
+            Filler::new(session, connection, index, batch, values.clone(), written.clone())
         });
+
         let run = session.begin("load", limit);
         let tasks = run.spawn(callers);
         let mut outcome = Outcome::of_requests(session, "load", run.finish(tasks, async {}).await?);
@@ -64,10 +65,10 @@ pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Resul
     let batch = bounded(Load::default().batch, session);
     let values = session.values();
     let written = Arc::new(AtomicU64::new(0));
-    let make = |connection: &Connection, n| {
-        Filler::new(session, connection, n, batch, values.clone(), written.clone())
+    let new_caller = |connection: &Connection, index| {
+        Filler::new(session, connection, index, batch, values.clone(), written.clone())
     };
-    session.prepare("filling", session.keys.count.div_ceil(batch), connections, make).await.map(drop)
+    session.prepare("filling", session.keys.count.div_ceil(batch), connections, new_caller).await.map(drop)
 }
 
 fn bounded(batch: u64, session: &Session) -> u64 {
@@ -89,7 +90,7 @@ impl Filler {
     fn new(
         session: &Session,
         connection: &Connection,
-        n: usize,
+        index: usize,
         batch: u64,
         values: Values,
         written: Arc<AtomicU64>,
@@ -99,7 +100,7 @@ impl Filler {
             txn: connection.method(TXN),
             keys: session.keys.clone(),
             values,
-            random: session.random(n),
+            random: session.random(index),
             batch,
             written,
         }
@@ -115,9 +116,10 @@ impl Filler {
 }
 
 impl Caller for Filler {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        let first = turn.number * self.batch;
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        let first = ticket.number * self.batch;
         let end = (first + self.batch).min(self.keys.count);
+
         let kind = if self.batch == 1 {
             let put = self.pair(first);
             self.put.call(&put).await?;
@@ -128,6 +130,7 @@ impl Caller for Filler {
             self.txn.call(&TxnRequest { success, ..Default::default() }).await?;
             "txn"
         };
+
         self.written.fetch_add(end - first, Ordering::Relaxed);
         Ok(kind)
     }

@@ -30,7 +30,7 @@ const TTL_S: i64 = 3_600;
 
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Lock {
-    /// Locks that the clients are after, in turn; 0 gives each client its own
+    /// Number of locks that the clients contend for; 0 gives each client its own
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub(crate) names: u32,
 
@@ -54,25 +54,28 @@ pub(crate) enum Service {
 impl Lock {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        let tenure = match self.service {
+        let uses_tenure_api = match self.service {
             Service::Tenure => true,
             Service::Etcd => false,
             Service::Any => has_own_service(&connections[0]).await?,
         };
         let leases = lease::grant_many(session, &connections, session.load.clients, TTL_S).await?;
-        let names = if self.names == 0 { session.load.clients } else { self.names as usize };
-        let taken: Vec<Arc<AtomicBool>> = (0..names).map(|_| Arc::default()).collect();
-        let callers = session.callers(&connections, |connection, n| Locker {
-            take: connection.method(if tenure { ACQUIRE } else { LOCK }),
-            give: connection.method(if tenure { RELEASE } else { UNLOCK }),
-            tenure,
-            name: format!("bench-lock-{}", n % names),
-            lease: leases[n],
-            taken: taken[n % names].clone(),
+
+        let lock_count = if self.names == 0 { session.load.clients } else { self.names as usize };
+        let held_flags: Vec<Arc<AtomicBool>> = (0..lock_count).map(|_| Arc::default()).collect();
+        let callers = session.callers(&connections, |connection, index| Locker {
+            take: connection.method(if uses_tenure_api { ACQUIRE } else { LOCK }),
+            give: connection.method(if uses_tenure_api { RELEASE } else { UNLOCK }),
+            tenure: uses_tenure_api,
+            name: format!("bench-lock-{}", index % lock_count),
+            lease: leases[index],
+            taken: held_flags[index % lock_count].clone(),
         });
+
         let measured = session.drive("lock", callers).await?;
         lease::revoke_many(session, &connections, leases).await?;
-        let name = if self.names == 0 { "lock".to_owned() } else { format!("lock-on-{names}") };
+
+        let name = if self.names == 0 { "lock".to_owned() } else { format!("lock-on-{lock_count}") };
         let mut outcome = Outcome::of_requests(session, name, measured);
         outcome.unit = "holds";
         Ok(outcome)
@@ -80,8 +83,8 @@ impl Lock {
 }
 
 async fn has_own_service(connection: &Connection) -> Result<bool, Failure> {
-    let asked = InspectLockRequest { name: "bench-lock-0".to_owned(), limit: 1 };
-    match connection.method(INSPECT).call(&asked).await {
+    let request = InspectLockRequest { name: "bench-lock-0".to_owned(), limit: 1 };
+    match connection.method(INSPECT).call(&request).await {
         Ok(_) => Ok(true),
         Err(failure) if failure.code == "Unimplemented" => Ok(false),
         Err(failure) => Err(failure),
@@ -113,16 +116,18 @@ impl Locker {
             owner_id: "bench".to_owned(),
             ..AcquireLockRequest::default()
         };
-        let answer: AcquireLockResponse = decode(self.take.call(&request).await?)?;
-        let (Acquired::Granted, [grant]) = (answer.outcome(), &answer.grants[..]) else {
-            return Err(Failure::wrong(format!("a lock without a grant: {answer:?}")));
+        let response: AcquireLockResponse = decode(self.take.call(&request).await?)?;
+        let (Acquired::Granted, [grant]) = (response.outcome(), &response.grants[..]) else {
+            return Err(Failure::wrong(format!("the lock was not granted: {response:?}")));
         };
+
         self.enter()?;
         self.taken.store(false, Ordering::SeqCst);
+
         let request =
             ReleaseLockRequest { name: self.name.clone(), token: grant.token, ..Default::default() };
-        let answer: ReleaseLockResponse = decode(self.give.call(&request).await?)?;
-        match answer.outcome() {
+        let response: ReleaseLockResponse = decode(self.give.call(&request).await?)?;
+        match response.outcome() {
             release_lock_response::Outcome::Released => Ok("hold"),
             other => Err(Failure::wrong(format!("a grant ended before its release: {other:?}"))),
         }
@@ -139,7 +144,7 @@ impl Locker {
 
     fn enter(&self) -> Result<(), Failure> {
         if self.taken.swap(true, Ordering::SeqCst) {
-            return Err(Failure::wrong(format!("two hold {} at once", self.name)));
+            return Err(Failure::wrong(format!("lock {} has two holders at once", self.name)));
         }
         Ok(())
     }

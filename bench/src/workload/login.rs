@@ -16,7 +16,7 @@ const HASH: &str = "JDJiJDEwJGFiY2RlZmdoaWprbG1ub3BxcnN0dXVFSGFmUHJQQk4yTm80N2NE
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Login {
-    /// Users to create and to log in as; needs --user with the role root
+    /// Number of users to create and authenticate as; requires --user with the role root
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     users: u64,
 }
@@ -30,6 +30,7 @@ impl Login {
                 change: connection.method("/etcdserverpb.Auth/UserChangePassword"),
             })
             .await?;
+
         let callers = session.callers(&connections, |connection, _| Visitor {
             authenticate: connection.method("/etcdserverpb.Auth/Authenticate"),
             users: self.users,
@@ -49,10 +50,11 @@ struct Adder {
 }
 
 impl Caller for Adder {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        let name = name(turn.number);
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        let name = name(ticket.number);
         let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
         self.add.call(&user).await?;
+
         let change =
             AuthUserChangePasswordRequest { name, hashed_password: HASH.into(), ..Default::default() };
         self.change.call(&change).await?;
@@ -66,8 +68,8 @@ struct Visitor {
 }
 
 impl Caller for Visitor {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        let name = name(turn.number % self.users);
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        let name = name(ticket.number % self.users);
         self.authenticate.call(&AuthenticateRequest { name, password: PASSWORD.into() }).await?;
         Ok("login")
     }

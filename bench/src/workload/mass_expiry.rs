@@ -40,16 +40,16 @@ const OTHERS_PREFIX: &str = "~others/";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MassExpiry {
-    /// Leases, each with a key
+    /// Number of leases, each with a key
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) leases: u64,
 
-    /// Time to live of the leases in seconds; granting them all must take less
+    /// Lease TTL in seconds; must exceed the time to grant all leases
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(5..=3600))]
     pub(crate) ttl: i64,
 
-    /// Seconds after the last lease was due until the missing ones count as never expired
-    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    /// Seconds to wait after the last lease is due before reporting leases as never expired
+    #[arg(long = "patience", value_name = "SECONDS", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) patience: u64,
 }
 
@@ -64,56 +64,72 @@ impl MassExpiry {
         let connections = session.connect().await?;
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
         let size = session.keys.key(0).len();
-        let others = Keys::new(OTHERS_PREFIX, size, session.keys.count).map_err(Failure::setup)?;
+        let background_keys = Keys::new(OTHERS_PREFIX, size, session.keys.count).map_err(Failure::setup)?;
+
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
         let deletions = Arc::new(Mutex::new(vec![None; self.leases as usize]));
-        let mut noting = JoinSet::new();
-        noting.spawn(note_deletions(stream, keys.clone(), deletions.clone()));
+        let mut recorder = JoinSet::new();
+        recorder.spawn(note_deletions(stream, keys.clone(), deletions.clone()));
+
         let granted = grant_with_keys(session, &connections, &keys, self.ttl).await?;
         let renewed = renew_all(&connections, &granted).await?;
-        let ends = |granted: &Granted| granted.sent + granted.ttl;
-        let first = renewed.iter().map(ends).min().unwrap_or_else(Instant::now) - AHEAD;
-        let last = renewed.iter().map(ends).max().unwrap_or_else(Instant::now);
+        let expiry = |granted: &Granted| granted.sent + granted.ttl;
+        let baseline_end = renewed.iter().map(expiry).min().unwrap_or_else(Instant::now) - AHEAD;
+        let last_expiry = renewed.iter().map(expiry).max().unwrap_or_else(Instant::now);
 
-        let start = status::log_end(&session.endpoints).await?.0;
-        let before = first.saturating_duration_since(Instant::now());
-        if before < BEFORE_MIN {
-            return Err(Failure::setup("the leases are due as soon as they are renewed: use a longer --ttl"));
+        let start_index = status::log_end(&session.endpoints).await?.index;
+        let baseline_time = baseline_end.saturating_duration_since(Instant::now());
+        if baseline_time < BEFORE_MIN {
+            return Err(Failure::setup(
+                "the leases expire too soon to measure a baseline; use a longer --ttl",
+            ));
         }
-        let load = Load { session, connections: &connections, keys: &others };
-        let calm =
-            load.drive("before", ["put before", "get before"], before, std::future::pending::<()>()).await?;
-        let middle = status::log_end(&session.endpoints).await?.0;
-        let patience = last.saturating_duration_since(Instant::now()) + Duration::from_secs(self.patience);
-        let all_gone = async { noting.join_next().await };
-        let storm = load.drive("during", ["put", "get"], patience, all_gone).await?;
-        let end = status::log_end(&session.endpoints).await?.0;
-        let deletions = deletions.lock().expect("nothing panics while noting a deletion").clone();
-        let verdict = Verdict::of(&renewed, &deletions);
+        let load = Load { session, connections: &connections, keys: &background_keys };
+        let baseline = load
+            .drive("before", ["put before", "get before"], baseline_time, std::future::pending::<()>())
+            .await?;
+        let middle_index = status::log_end(&session.endpoints).await?.index;
+
+        let timeout =
+            last_expiry.saturating_duration_since(Instant::now()) + Duration::from_secs(self.patience);
+        let all_deleted = async { recorder.join_next().await };
+        let expiring = load.drive("during", ["put", "get"], timeout, all_deleted).await?;
+        let end_index = status::log_end(&session.endpoints).await?.index;
+        let deletions = deletions.lock().expect("the mutex is not poisoned").clone();
+        let stats = Verdict::of(&renewed, &deletions);
 
         let entries = |from: u64, to: u64, puts: &str, measured: &Measured| {
             to as f64 - from as f64 - measured.counts.count(puts) as f64
         };
-        let counting = entries(start, middle, "put before", &calm);
-        let removing = entries(middle, end, "put", &storm);
-        let over = deletions.iter().flatten().max().map(|last| last.saturating_duration_since(first + AHEAD));
-        let p99 = calm.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
-        let mut outcome = Outcome::of_requests(session, "mass-expiry", storm);
+        let baseline_entries = entries(start_index, middle_index, "put before", &baseline);
+        let expiry_entries = entries(middle_index, end_index, "put", &expiring);
+        let expiry_time = deletions
+            .iter()
+            .flatten()
+            .max()
+            .map(|last_expiry| last_expiry.saturating_duration_since(baseline_end + AHEAD));
+        let p99_before = baseline.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
+
+        let mut outcome = Outcome::of_requests(session, "mass-expiry", expiring);
         // The load has a fixed rate, so only its latency is meaningful.
         outcome.has_throughput = false;
-        let during = outcome.latency.value_at_quantile(0.99) as f64 / 1000.0;
-        outcome.errors.merge(calm.counts.errors.clone());
-        outcome.kinds.extend(calm.counts.kinds);
+        let p99_during = outcome.latency.value_at_quantile(0.99) as f64 / 1000.0;
+        outcome.errors.merge(baseline.counts.errors.clone());
+        outcome.kinds.extend(baseline.counts.kinds);
         outcome.facts = vec![
             Metric::neither("leases", "", self.leases as f64),
-            Metric::lower("p99 before", "ms", p99),
-            Metric::lower("p99 during", "ms", during),
-            Metric::lower("first due to last gone", "ms", over.unwrap_or_default().as_secs_f64() * 1000.0),
-            Metric::lower("last late", "ms", verdict.lateness.all().max() as f64 / 1000.0),
-            Metric::lower("log entries to remove them", "", removing),
-            Metric::lower("log entries to count them", "", counting),
+            Metric::lower("p99 before", "ms", p99_before),
+            Metric::lower("p99 during", "ms", p99_during),
+            Metric::lower(
+                "first due to last gone",
+                "ms",
+                expiry_time.unwrap_or_default().as_secs_f64() * 1000.0,
+            ),
+            Metric::lower("last late", "ms", stats.lateness.all().max() as f64 / 1000.0),
+            Metric::lower("log entries to remove them", "", expiry_entries),
+            Metric::lower("log entries to count them", "", baseline_entries),
         ];
-        verdict.complain(session, self.patience, &mut outcome);
+        stats.complain(session, self.patience, &mut outcome);
         Ok(outcome)
     }
 }
@@ -122,43 +138,54 @@ impl MassExpiry {
 /// renewal.
 async fn renew_all(connections: &[Connection], granted: &[Granted]) -> Result<Vec<Granted>, Failure> {
     let mut streams = JoinSet::new();
-    for (n, connection) in connections.iter().enumerate() {
-        let mine: Vec<_> = granted.iter().copied().enumerate().skip(n).step_by(connections.len()).collect();
-        streams.spawn(renew(connection.method(LEASE_KEEP_ALIVE), mine));
+    for (offset, connection) in connections.iter().enumerate() {
+        let assigned: Vec<_> =
+            granted.iter().copied().enumerate().skip(offset).step_by(connections.len()).collect();
+        streams.spawn(renew(connection.method(LEASE_KEEP_ALIVE), assigned));
     }
+
     let mut renewed = granted.to_vec();
     while let Some(stream) = streams.join_next().await {
-        let stream = stream.map_err(|e| Failure::setup(e.to_string()))??;
-        stream.into_iter().for_each(|(place, lease)| renewed[place] = lease);
+        let stream = stream.map_err(|error| Failure::setup(error.to_string()))??;
+        for (position, lease) in stream {
+            renewed[position] = lease;
+        }
     }
     Ok(renewed)
 }
 
-async fn renew(mut method: Method, mine: Vec<(usize, Granted)>) -> Result<Vec<(usize, Granted)>, Failure> {
-    if mine.is_empty() {
-        return Ok(mine);
+async fn renew(
+    mut method: Method,
+    assigned: Vec<(usize, Granted)>,
+) -> Result<Vec<(usize, Granted)>, Failure> {
+    if assigned.is_empty() {
+        return Ok(assigned);
     }
-    let (mut out, mut incoming) = method.open().await?;
-    let mut unanswered = HashMap::new();
-    let mut renewed = Vec::with_capacity(mine.len());
-    let mut waiting = mine.iter();
-    while renewed.len() < mine.len() {
-        while unanswered.len() < WINDOW {
-            let Some((place, lease)) = waiting.next() else { break };
-            out.send(&LeaseKeepAliveRequest { id: lease.id })?;
-            unanswered.insert(lease.id, (*place, Instant::now()));
+
+    let (mut outgoing, mut incoming) = method.open().await?;
+    let mut in_flight = HashMap::new();
+    let mut renewed = Vec::with_capacity(assigned.len());
+    let mut waiting = assigned.iter();
+
+    while renewed.len() < assigned.len() {
+        while in_flight.len() < WINDOW {
+            let Some((position, lease)) = waiting.next() else { break };
+            outgoing.send(&LeaseKeepAliveRequest { id: lease.id })?;
+            in_flight.insert(lease.id, (*position, Instant::now()));
         }
+
         let ended = || Failure::disconnected("the server ended the keepalive stream");
-        let answer: LeaseKeepAliveResponse = decode(incoming.next().await?.ok_or_else(ended)?)?;
-        let Some((place, sent)) = unanswered.remove(&answer.id) else {
-            return Err(Failure::wrong(format!("an answer for lease {:x}, which was not asked", answer.id)));
+        let response: LeaseKeepAliveResponse = decode(incoming.next().await?.ok_or_else(ended)?)?;
+        let Some((position, sent)) = in_flight.remove(&response.id) else {
+            return Err(Failure::wrong(format!("unexpected keepalive response for lease {:x}", response.id)));
         };
-        if answer.ttl <= 0 {
-            return Err(Failure::setup("a lease was gone before all were granted: use a longer --ttl"));
+        if response.ttl <= 0 {
+            return Err(Failure::setup("a lease expired before all were granted; use a longer --ttl"));
         }
-        let answered = Instant::now();
-        let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
-        renewed.push((place, Granted { id: answer.id, sent, answered, ttl }));
+
+        let received = Instant::now();
+        let ttl = Duration::from_secs(response.ttl.unsigned_abs());
+        renewed.push((position, Granted { id: response.id, sent, answered: received, ttl }));
     }
     Ok(renewed)
 }
@@ -182,15 +209,17 @@ impl Load<'_> {
         let rate = self.session.load.limit.rate.or(Some(RATE_DEFAULT));
         let limit = Limit { total: None, duration, warmup: Duration::ZERO, rate };
         let values = self.session.values();
+
         let run = self.session.begin(label, limit);
-        let tasks = run.spawn(self.session.callers(self.connections, |connection, n| Other {
+        let tasks = run.spawn(self.session.callers(self.connections, |connection, index| Other {
             put: connection.method(PUT),
             range: connection.method(RANGE),
             keys: self.keys.clone(),
             values: values.clone(),
-            random: self.session.random(n),
+            random: self.session.random(index),
             kinds,
         }));
+
         let finishing = run.finish(tasks, async {});
         tokio::pin!(finishing);
         tokio::select! {
@@ -214,9 +243,9 @@ struct Other {
 }
 
 impl Caller for Other {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
         let key = self.keys.random(&mut self.random);
-        if turn.number.is_multiple_of(2) {
+        if ticket.number.is_multiple_of(2) {
             let value = self.values.random(&mut self.random);
             self.put.call(&PutRequest { key, value, ..Default::default() }).await?;
             Ok(self.kinds[0])

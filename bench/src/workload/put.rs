@@ -14,7 +14,7 @@ use crate::session::Session;
 
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Put {
-    /// Write the keys in order, round the key space, instead of random ones
+    /// Write the keys sequentially, wrapping around, instead of randomly
     #[arg(long)]
     pub(crate) sequential: bool,
 }
@@ -23,9 +23,10 @@ impl Put {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let values = session.values();
-        let callers = session.callers(&connections, |connection, n| {
-            Putter::new(session, connection, n, values.clone(), self.sequential)
+        let callers = session.callers(&connections, |connection, index| {
+            Putter::new(session, connection, index, values.clone(), self.sequential)
         });
+
         let measured = session.drive("put", callers).await?;
         Ok(Outcome::of_requests(session, if self.sequential { "put-sequential" } else { "put" }, measured))
     }
@@ -40,24 +41,24 @@ pub(crate) struct Putter {
 }
 
 impl Putter {
-    /// Creates caller number `n` of the session.
+    /// Creates caller number `index` of the session.
     pub(crate) fn new(
         session: &Session,
         connection: &Connection,
-        n: usize,
+        index: usize,
         values: Values,
         sequential: bool,
     ) -> Self {
         let keys = session.keys.clone();
-        let random = session.random(n);
-        Self { method: connection.method(PUT), keys, values, random, sequential }
+        let rng = session.random(index);
+        Self { method: connection.method(PUT), keys, values, random: rng, sequential }
     }
 }
 
 impl Caller for Putter {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
         let key =
-            if self.sequential { self.keys.key(turn.number) } else { self.keys.random(&mut self.random) };
+            if self.sequential { self.keys.key(ticket.number) } else { self.keys.random(&mut self.random) };
         let value = self.values.random(&mut self.random);
         self.method.call(&PutRequest { key, value, ..Default::default() }).await?;
         Ok("put")

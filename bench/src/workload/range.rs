@@ -19,7 +19,7 @@ use crate::workload::put::Putter;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Range {
-    /// Read what the asked member has, without asking the leader
+    /// Use serializable reads, which a member serves without contacting the leader
     #[arg(long)]
     pub(crate) serializable: bool,
 
@@ -27,11 +27,11 @@ pub(crate) struct Range {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) span: u64,
 
-    /// Share of the requests, in percent, that put a random key instead
+    /// Percentage of requests that put a random key instead
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=99))]
     pub(crate) puts: u8,
 
-    /// Do not write the key space first; reads that find less are errors
+    /// Do not load the keys first; reads of missing keys are errors
     #[arg(long)]
     pub(crate) no_fill: bool,
 }
@@ -48,15 +48,17 @@ impl Range {
         if !self.no_fill {
             load::fill(session, &connections).await?;
         }
+
         let values = session.values();
-        let callers = session.callers(&connections, |connection, n| Reader {
-            putter: Putter::new(session, connection, n, values.clone(), false),
+        let callers = session.callers(&connections, |connection, index| Reader {
+            putter: Putter::new(session, connection, index, values.clone(), false),
             method: connection.method(RANGE),
             keys: session.keys.clone(),
             value_size: session.value_size,
-            random: session.random(n),
+            random: session.random(index),
             range: self.clone(),
         });
+
         let measured = session.drive("range", callers).await?;
         Ok(Outcome::of_requests(session, self.name(), measured))
     }
@@ -88,10 +90,11 @@ struct Found {
 }
 
 impl Caller for Reader {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
         if self.random.random_range(0..100) < self.range.puts {
-            return self.putter.step(turn).await;
+            return self.putter.step(ticket).await;
         }
+
         let span = self.range.span.min(self.keys.count);
         let mut request = RangeRequest { serializable: self.range.serializable, ..Default::default() };
         if span == 1 {
@@ -99,12 +102,13 @@ impl Caller for Reader {
         } else {
             (request.key, request.range_end) = self.keys.random_span(span, &mut self.random);
         }
-        let answer = self.method.call(&request).await?;
-        let size = answer.len() as u64;
-        let found = decode::<Found>(answer)?.count;
-        if found != span as i64 || size < span * self.value_size as u64 {
+
+        let response = self.method.call(&request).await?;
+        let size = response.len() as u64;
+        let count = decode::<Found>(response)?.count;
+        if count != span as i64 || size < span * self.value_size as u64 {
             return Err(Failure::wrong(format!(
-                "{found} keys in {size} bytes where {span} keys were written"
+                "expected {span} keys with their values, got {count} keys in {size} bytes"
             )));
         }
         Ok("range")

@@ -24,15 +24,15 @@ const DEREGISTER: &str = "/tenure.v1.Registry/Deregister";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Registry {
-    /// Instances registered
+    /// Number of instances to register
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) instances: u32,
 
-    /// Services they are spread over
+    /// Number of services that the instances belong to
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) services: u32,
 
-    /// Heartbeats in one message
+    /// Heartbeats per message
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) per_message: u32,
 
@@ -40,7 +40,7 @@ pub(crate) struct Registry {
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(i64).range(2..=86_400))]
     pub(crate) ttl: i64,
 
-    /// Send without pause; otherwise each instance is heard of every third of its time to live (--rate: messages a second)
+    /// Send heartbeats without pausing, instead of every third of the TTL (--rate counts messages)
     #[arg(long)]
     pub(crate) flat_out: bool,
 }
@@ -54,16 +54,17 @@ impl Default for Registry {
 impl Registry {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        let all: Arc<[Heartbeat]> = (0..self.instances).map(|number| self.heartbeat(number)).collect();
-        let registering = |connection: &Connection, _| Registrar {
+        let instances: Arc<[Heartbeat]> = (0..self.instances).map(|number| self.heartbeat(number)).collect();
+        let new_registrar = |connection: &Connection, _| Registrar {
             register: connection.method(REGISTER),
-            all: all.clone(),
+            all: instances.clone(),
             ttl: self.ttl,
         };
-        session.prepare("registering", all.len() as u64, &connections, registering).await?;
-        let messages: Arc<[HeartbeatRequest]> = all
+        session.prepare("registering", instances.len() as u64, &connections, new_registrar).await?;
+
+        let messages: Arc<[HeartbeatRequest]> = instances
             .chunks(self.per_message as usize)
-            .map(|some| HeartbeatRequest { heartbeats: some.to_vec() })
+            .map(|chunk| HeartbeatRequest { heartbeats: chunk.to_vec() })
             .collect();
         // Renew all instances once before the measurement, because the first ones were registered
         // long ago.
@@ -75,16 +76,16 @@ impl Registry {
         };
         self.send(session, &connections, &messages, "settling", unmeasured).await?;
 
-        let every = self.ttl as f64 / 3.0;
-        let pace = (!self.flat_out).then_some(messages.len() as f64 / every);
-        let limit = Limit { rate: session.load.limit.rate.or(pace), ..session.load.limit.clone() };
-        let before = status::log_end(&session.endpoints).await?.0;
+        let interval_s = self.ttl as f64 / 3.0;
+        let default_rate = (!self.flat_out).then_some(messages.len() as f64 / interval_s);
+        let limit = Limit { rate: session.load.limit.rate.or(default_rate), ..session.load.limit.clone() };
+        let before = status::log_end(&session.endpoints).await?.index;
         let mut outcome = self.send(session, &connections, &messages, "registry", limit).await?;
-        let after = status::log_end(&session.endpoints).await?.0;
+        let after = status::log_end(&session.endpoints).await?.index;
 
         let seconds = outcome.span.elapsed.as_secs_f64().max(1e-9);
-        let beats = outcome.operations * u64::from(self.instances) / messages.len() as u64;
-        outcome.operations = beats;
+        let heartbeats = outcome.operations * u64::from(self.instances) / messages.len() as u64;
+        outcome.operations = heartbeats;
         outcome.unit = "heartbeats";
         outcome.facts = vec![
             Metric::neither("instances", "", f64::from(self.instances)),
@@ -94,11 +95,12 @@ impl Registry {
             let share = server.cpu.as_secs_f64() / seconds * 100.0;
             outcome.facts.push(Metric::lower("CPU", "% of a core", share));
         }
-        let leaving = |connection: &Connection, _| Leaver {
+
+        let new_deregistrar = |connection: &Connection, _| Leaver {
             deregister: connection.method(DEREGISTER),
-            all: all.clone(),
+            all: instances.clone(),
         };
-        session.prepare("deregistering", all.len() as u64, &connections, leaving).await?;
+        session.prepare("deregistering", instances.len() as u64, &connections, new_deregistrar).await?;
         Ok(outcome)
     }
 
@@ -120,10 +122,12 @@ impl Registry {
         limit: Limit,
     ) -> Result<Outcome, Failure> {
         let mut callers = Vec::new();
-        for n in 0..session.load.clients.min(messages.len()) {
-            let (out, incoming) = connections[n % connections.len()].method(HEARTBEAT).open().await?;
-            callers.push(Beater { out, incoming, messages: messages.clone() });
+        for index in 0..session.load.clients.min(messages.len()) {
+            let (outgoing, incoming) =
+                connections[index % connections.len()].method(HEARTBEAT).open().await?;
+            callers.push(Beater { out: outgoing, incoming, messages: messages.clone() });
         }
+
         let run = session.begin(label, limit);
         let measured = run.finish(run.spawn(callers), async {}).await?;
         Ok(Outcome::of_requests(session, label, measured))
@@ -137,24 +141,25 @@ struct Registrar {
 }
 
 impl Caller for Registrar {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        let beat = &self.all[turn.number as usize];
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        let instance = &self.all[ticket.number as usize];
         let registration = Registration {
-            service: beat.service.clone(),
-            id: beat.id.clone(),
-            incarnation: beat.incarnation,
+            service: instance.service.clone(),
+            id: instance.id.clone(),
+            incarnation: instance.incarnation,
             version: "1.0.0".to_owned(),
             zone: "a".to_owned(),
             ttl_s: self.ttl,
             ..Registration::default()
         };
+
         // An earlier run may have left the instance registered.
         let request =
             RegisterRequest { registration: Some(registration), takeover: true, ..Default::default() };
-        let answer: RegisterResponse = decode(self.register.call(&request).await?)?;
-        match answer.outcome() {
+        let response: RegisterResponse = decode(self.register.call(&request).await?)?;
+        match response.outcome() {
             register_response::Outcome::Registered => Ok("register"),
-            other => Err(Failure::wrong(format!("{} was not registered: {other:?}", beat.id))),
+            other => Err(Failure::wrong(format!("{} was not registered: {other:?}", instance.id))),
         }
     }
 }
@@ -166,16 +171,17 @@ struct Beater {
 }
 
 impl Caller for Beater {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        let message = &self.messages[turn.number as usize % self.messages.len()];
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        let message = &self.messages[ticket.number as usize % self.messages.len()];
         self.out.send(message)?;
+
         let ended = || Failure::disconnected("the server ended the stream of heartbeats");
-        let answer: HeartbeatResponse = decode(self.incoming.next().await?.ok_or_else(ended)?)?;
-        let alive = |result: &tenure_proto::tenure::v1::HeartbeatResult| {
+        let response: HeartbeatResponse = decode(self.incoming.next().await?.ok_or_else(ended)?)?;
+        let is_alive = |result: &tenure_proto::tenure::v1::HeartbeatResult| {
             result.outcome() == heartbeat_result::Outcome::Alive
         };
-        if answer.results.len() != message.heartbeats.len() || !answer.results.iter().all(alive) {
-            return Err(Failure::wrong("an instance is not known any more, or was not answered for"));
+        if response.results.len() != message.heartbeats.len() || !response.results.iter().all(is_alive) {
+            return Err(Failure::wrong("a heartbeat result is missing or reports an unknown instance"));
         }
         Ok("message")
     }
@@ -187,10 +193,10 @@ struct Leaver {
 }
 
 impl Caller for Leaver {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
-        let beat = &self.all[turn.number as usize];
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+        let instance = &self.all[ticket.number as usize];
         let request =
-            DeregisterRequest { service: beat.service.clone(), id: beat.id.clone(), incarnation: 0 };
+            DeregisterRequest { service: instance.service.clone(), id: instance.id.clone(), incarnation: 0 };
         self.deregister.call(&request).await?;
         Ok("deregister")
     }

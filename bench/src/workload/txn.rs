@@ -21,16 +21,16 @@ use crate::session::Session;
 
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Txn {
-    /// Let all clients race for so many shared keys; 0 gives each client its own key
+    /// Number of keys that all clients contend for; 0 gives each client its own key
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
     pub(crate) shared: u64,
 
-    /// Number to compare
+    /// Field to compare
     #[arg(long, value_enum, default_value_t = By::Mod)]
     pub(crate) compare: By,
 }
 
-/// Numbers that a transaction can compare.
+/// Fields that a transaction can compare.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum By {
     /// The modification revision
@@ -46,32 +46,34 @@ impl Txn {
         let available = session.keys.count;
         if keys_needed > available.saturating_add(1) {
             return Err(Failure::setup(format!(
-                "{available} keys are too few, use --keys {keys_needed} or more"
+                "not enough keys ({available}); use --keys {keys_needed} or more"
             )));
         }
+
         let connections = session.connect().await?;
         let values = session.values();
-        let callers = session.callers(&connections, |connection, n| {
-            let (first, count) = if self.shared == 0 { (n as u64, 1) } else { (0, self.shared) };
+        let callers = session.callers(&connections, |connection, index| {
+            let (first, count) = if self.shared == 0 { (index as u64, 1) } else { (0, self.shared) };
             Swapper {
                 method: connection.method(TXN),
                 keys: session.keys.clone(),
                 values: values.clone(),
-                random: session.random(n),
+                random: session.random(index),
                 compare: self.compare,
                 first,
                 known: vec![0; count as usize],
             }
         });
         let measured = session.drive("txn", callers).await?;
+
         let name = if self.shared == 0 { "txn".to_owned() } else { format!("txn-shared-{}", self.shared) };
         let swapped = measured.counts.count(SWAPPED);
-        let all = measured.counts.all().len();
+        let total = measured.counts.all().len();
         let mut outcome = Outcome::of_requests(session, name, measured);
         outcome.facts.push(Metric::neither(
             "swapped",
             "% of txns",
-            swapped as f64 * 100.0 / all.max(1) as f64,
+            swapped as f64 * 100.0 / total.max(1) as f64,
         ));
         Ok(outcome)
     }
@@ -94,27 +96,28 @@ struct Swapper {
 
 impl Caller for Swapper {
     async fn step(&mut self, _: Turn) -> Result<&'static str, Failure> {
-        let at = if self.known.len() == 1 { 0 } else { self.random.random_range(0..self.known.len()) };
-        let key = self.keys.key(self.first + at as u64);
+        let index = if self.known.len() == 1 { 0 } else { self.random.random_range(0..self.known.len()) };
+        let key = self.keys.key(self.first + index as u64);
         let value = self.values.random(&mut self.random);
-        let answer = self.method.call(&swap(self.compare, key, self.known[at], value)).await?;
-        let answer: TxnResponse = decode(answer)?;
-        if answer.succeeded {
-            self.known[at] = match self.compare {
-                By::Mod => answer.header.map_or(0, |header| header.revision),
-                By::Version => self.known[at] + 1,
+        let response = self.method.call(&swap(self.compare, key, self.known[index], value)).await?;
+        let response: TxnResponse = decode(response)?;
+
+        if response.succeeded {
+            self.known[index] = match self.compare {
+                By::Mod => response.header.map_or(0, |header| header.revision),
+                By::Version => self.known[index] + 1,
             };
             return Ok(SWAPPED);
         }
-        self.known[at] = current(self.compare, answer)?;
+        self.known[index] = current(self.compare, response)?;
         Ok(REFUSED)
     }
 }
 
-fn swap(compare: By, key: Bytes, known: i64, value: Bytes) -> TxnRequest {
+fn swap(compare: By, key: Bytes, expected: i64, value: Bytes) -> TxnRequest {
     let (target, union) = match compare {
-        By::Mod => (CompareTarget::Mod, TargetUnion::ModRevision(known)),
-        By::Version => (CompareTarget::Version, TargetUnion::Version(known)),
+        By::Mod => (CompareTarget::Mod, TargetUnion::ModRevision(expected)),
+        By::Version => (CompareTarget::Version, TargetUnion::Version(expected)),
     };
     let compare = Compare {
         result: CompareResult::Equal.into(),
@@ -123,6 +126,7 @@ fn swap(compare: By, key: Bytes, known: i64, value: Bytes) -> TxnRequest {
         target_union: Some(union),
         ..Default::default()
     };
+
     let put = PutRequest { key: key.clone(), value, ..Default::default() };
     let read = RangeRequest { key, ..Default::default() };
     TxnRequest {
@@ -133,14 +137,14 @@ fn swap(compare: By, key: Bytes, known: i64, value: Bytes) -> TxnRequest {
 }
 
 /// Returns the revision or version that a failed transaction read.
-fn current(compare: By, answer: TxnResponse) -> Result<i64, Failure> {
-    match answer.responses.into_iter().next().and_then(|op| op.response) {
+fn current(compare: By, response: TxnResponse) -> Result<i64, Failure> {
+    match response.responses.into_iter().next().and_then(|op| op.response) {
         Some(response_op::Response::ResponseRange(range)) => {
             Ok(range.kvs.first().map_or(0, |kv| match compare {
                 By::Mod => kv.mod_revision,
                 By::Version => kv.version,
             }))
         }
-        _ => Err(Failure::wrong("a refused transaction did not answer its read")),
+        _ => Err(Failure::wrong("the response to a failed transaction has no range result")),
     }
 }

@@ -32,19 +32,19 @@ const DRAIN_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Watch {
-    /// Watchers, each of which must see every put
+    /// Number of watchers, each of which must receive every put
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) watchers: u32,
 
-    /// Streams the watchers are spread over [default: one per connection]
+    /// Number of watch streams [default: one per connection]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) streams: Option<u32>,
 
-    /// Watch the whole key space and put keys all over it, instead of one key
+    /// Watch the whole key space and put random keys, instead of using a single key
     #[arg(long)]
     pub(crate) whole: bool,
 
-    /// Events still missing after so long without any new one are lost
+    /// Time without new events after which missing events count as lost
     #[arg(long, default_value = "10s", value_parser = duration)]
     pub(crate) silence: Duration,
 }
@@ -60,6 +60,7 @@ impl Watch {
         if session.value_size < STAMP_BYTES {
             return Err(Failure::setup(format!("watch needs --value-size {STAMP_BYTES} or more")));
         }
+
         let connections = session.connect().await?;
         let streams = self.open(session, &connections).await?;
 
@@ -67,36 +68,39 @@ impl Watch {
         let run = session.begin("watch", session.load.limit.clone());
         let delivered = Arc::new(AtomicU64::new(0));
         let acknowledged = Arc::new(AtomicU64::new(0));
+
         let (end, ended) = tokio::sync::watch::channel(false);
-        let mut receiving = JoinSet::new();
-        for (lane, mut stream) in streams.into_iter().enumerate() {
+        let mut receivers = JoinSet::new();
+        for (caller_id, mut stream) in streams.into_iter().enumerate() {
             let run = run.clone();
             let delivered = delivered.clone();
             let mut ended = ended.clone();
-            receiving.spawn(async move {
-                if let Err(failure) = stream.receive(&run, lane, epoch, &delivered, &mut ended).await {
-                    run.fail(lane, &failure);
+            receivers.spawn(async move {
+                if let Err(failure) = stream.receive(&run, caller_id, epoch, &delivered, &mut ended).await {
+                    run.fail(caller_id, &failure);
                 }
                 stream.seen
             });
         }
+
         let values = session.values();
-        let putting = run.spawn(session.callers(&connections, |connection, n| Putter {
+        let writers = run.spawn(session.callers(&connections, |connection, index| Putter {
             method: connection.method(PUT),
             keys: self.whole.then(|| session.keys.clone()),
             key: session.keys.key(0),
             values: values.clone(),
-            random: session.random(n),
+            random: session.random(index),
             epoch,
             acknowledged: acknowledged.clone(),
         }));
+
         let drain = drained(&delivered, &acknowledged, u64::from(self.watchers), self.silence);
-        let measured = run.finish(putting, drain).await?;
+        let measured = run.finish(writers, drain).await?;
         end.send_replace(true);
-        let seen = receiving.join_all().await.into_iter().flatten().collect::<Vec<_>>();
+        let stats = receivers.join_all().await.into_iter().flatten().collect::<Vec<_>>();
 
         let mut outcome = Outcome::of_requests(session, "watch", measured);
-        self.judge(&mut outcome, &seen, acknowledged.load(Ordering::Relaxed));
+        self.judge(&mut outcome, &stats, acknowledged.load(Ordering::Relaxed));
         Ok(outcome)
     }
 
@@ -106,33 +110,36 @@ impl Watch {
             self.streams.map_or(connections.len(), |streams| streams as usize).min(self.watchers as usize);
         let (key, range_end) =
             if self.whole { session.keys.all() } else { (session.keys.key(0), Bytes::new()) };
+
         let mut streams = Vec::with_capacity(count);
-        for n in 0..count {
-            let watchers = (n..self.watchers as usize).step_by(count).count();
+        for index in 0..count {
+            let watchers = (index..self.watchers as usize).step_by(count).count();
             let requests = (0..watchers).map(|_| (key.clone(), range_end.clone()));
-            streams.push(Stream::open(&connections[n % connections.len()], requests).await?);
+            streams.push(Stream::open(&connections[index % connections.len()], requests).await?);
         }
         Ok(streams)
     }
 
-    fn judge(&self, outcome: &mut Outcome, seen: &[Seen], acknowledged: u64) {
-        let lost = seen.iter().map(|one| acknowledged.saturating_sub(one.events)).sum::<u64>();
-        let disordered = seen.iter().map(|one| one.disordered).sum::<u64>();
+    fn judge(&self, outcome: &mut Outcome, stats: &[Seen], acknowledged: u64) {
+        let lost = stats.iter().map(|watcher| acknowledged.saturating_sub(watcher.events)).sum::<u64>();
+        let out_of_order = stats.iter().map(|watcher| watcher.disordered).sum::<u64>();
         if lost > 0 {
             outcome.violations.push(format!("{lost} events of {acknowledged} puts were lost"));
         }
-        if disordered > 0 {
-            outcome.violations.push(format!("{disordered} events came twice or out of order"));
+        if out_of_order > 0 {
+            outcome.violations.push(format!("{out_of_order} events came twice or out of order"));
         }
-        let of = |kind: &str| {
+
+        let histogram_of = |kind: &str| {
             outcome.kinds.iter().find(|(name, _)| *name == kind).map(|(_, histogram)| histogram.clone())
         };
-        let events = of(EVENT);
-        let puts = of(PUT_KIND);
+        let events = histogram_of(EVENT);
+        let puts = histogram_of(PUT_KIND);
         outcome.facts.push(Metric::neither("watchers", "", f64::from(self.watchers)));
         let puts_per_s = puts.map_or(0.0, |puts| puts.len() as f64 / outcome.span.elapsed.as_secs_f64());
         outcome.facts.push(Metric::higher("puts", "/s", puts_per_s));
         outcome.facts.push(Metric::lower("lost", "events", lost as f64));
+
         outcome.latency = events.unwrap_or_else(crate::tally::empty_histogram);
         outcome.operations = outcome.latency.len();
         outcome.unit = "events";
@@ -165,14 +172,15 @@ impl Stream {
         connection: &Connection,
         requests: impl Iterator<Item = (Bytes, Bytes)>,
     ) -> Result<Self, Failure> {
-        let (mut out, incoming) = connection.method(WATCH).open().await?;
+        let (mut outgoing, incoming) = connection.method(WATCH).open().await?;
         let mut watch_id = 0;
         for (key, range_end) in requests {
             watch_id += 1;
             let create = WatchCreateRequest { key, range_end, watch_id, ..Default::default() };
-            out.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
+            outgoing.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
         }
-        let mut stream = Self { _out: out, incoming, seen: vec![Seen::default(); watch_id as usize] };
+
+        let mut stream = Self { _out: outgoing, incoming, seen: vec![Seen::default(); watch_id as usize] };
         timeout(CREATE_LIMIT, stream.all_created())
             .await
             .map_err(|_| Failure::setup(format!("watchers were not created within {CREATE_LIMIT:?}")))??;
@@ -204,7 +212,7 @@ impl Stream {
     async fn receive(
         &mut self,
         run: &Run,
-        lane: usize,
+        caller_id: usize,
         epoch: Instant,
         delivered: &AtomicU64,
         ended: &mut Receiver<bool>,
@@ -215,20 +223,21 @@ impl Stream {
                 response = self.next() => response?,
                 _ = ended.wait_for(|ended| *ended) => return Ok(()),
             };
-            let place = usize::try_from(response.watch_id - 1).ok().filter(|place| *place < self.seen.len());
-            let Some(place) = place else {
+            let index = usize::try_from(response.watch_id - 1).ok().filter(|index| *index < self.seen.len());
+            let Some(index) = index else {
                 return Err(Failure::wrong(format!(
-                    "an event for watcher {}, which does not exist",
+                    "received an event for unknown watcher {}",
                     response.watch_id
                 )));
             };
-            let seen = &mut self.seen[place];
+
+            let stats = &mut self.seen[index];
             for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
-                seen.events += 1;
-                seen.disordered += u64::from(kv.mod_revision <= seen.last_revision);
-                seen.last_revision = kv.mod_revision;
+                stats.events += 1;
+                stats.disordered += u64::from(kv.mod_revision <= stats.last_revision);
+                stats.last_revision = kv.mod_revision;
                 if let Some(stamp) = kv.value.first_chunk::<STAMP_BYTES>() {
-                    run.record(lane, EVENT, epoch + Duration::from_nanos(u64::from_be_bytes(*stamp)));
+                    run.record(caller_id, EVENT, epoch + Duration::from_nanos(u64::from_be_bytes(*stamp)));
                 }
             }
             delivered.fetch_add(response.events.len() as u64, Ordering::Relaxed);
@@ -237,17 +246,20 @@ impl Stream {
 }
 
 /// Waits until every watcher has received every acknowledged put, or until no event has arrived for
-/// `silence`.
-async fn drained(delivered: &AtomicU64, acknowledged: &AtomicU64, watchers: u64, silence: Duration) {
-    let mut last = 0;
-    let mut since = Instant::now();
+/// `idle_timeout`.
+async fn drained(delivered: &AtomicU64, acknowledged: &AtomicU64, watchers: u64, idle_timeout: Duration) {
+    let mut last_count = 0;
+    let mut last_progress = Instant::now();
+
     loop {
-        let now = delivered.load(Ordering::Relaxed);
-        if now >= acknowledged.load(Ordering::Relaxed) * watchers || since.elapsed() > silence {
+        let count = delivered.load(Ordering::Relaxed);
+        if count >= acknowledged.load(Ordering::Relaxed) * watchers || last_progress.elapsed() > idle_timeout
+        {
             return;
         }
-        if now > last {
-            (last, since) = (now, Instant::now());
+        if count > last_count {
+            last_count = count;
+            last_progress = Instant::now();
         }
         sleep(DRAIN_POLL).await;
     }
@@ -264,12 +276,13 @@ struct Putter {
 }
 
 impl Caller for Putter {
-    async fn step(&mut self, turn: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
         let key = self.keys.as_ref().map_or_else(|| self.key.clone(), |keys| keys.random(&mut self.random));
         let mut value = BytesMut::from(self.values.random(&mut self.random));
-        let age =
-            u64::try_from(turn.due.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(u64::MAX);
-        value[..STAMP_BYTES].copy_from_slice(&age.to_be_bytes());
+        let timestamp =
+            u64::try_from(ticket.due.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(u64::MAX);
+        value[..STAMP_BYTES].copy_from_slice(&timestamp.to_be_bytes());
+
         self.method.call(&PutRequest { key, value: value.freeze(), ..Default::default() }).await?;
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
         Ok(PUT_KIND)

@@ -98,12 +98,12 @@ impl Server {
             .unwrap();
     }
 
-    async fn outlive(self, id: i64, mut end: Instant) {
+    async fn outlive(self, id: i64, mut deadline: Instant) {
         loop {
-            sleep_until(end).await;
+            sleep_until(deadline).await;
             let mut state = self.state();
-            match state.ends.get(&id).map(|(_, end)| *end) {
-                Some(later) if later > Instant::now() => end = later,
+            match state.ends.get(&id).map(|(_, deadline)| *deadline) {
+                Some(later) if later > Instant::now() => deadline = later,
                 Some(_) => return state.end(id),
                 None => return,
             }
@@ -131,6 +131,7 @@ impl State {
             value: put.value,
             lease: put.lease,
         };
+
         self.keys.insert(put.key, kv.clone());
         self.tell(Event { kv: Some(kv), ..Default::default() });
     }
@@ -139,8 +140,9 @@ impl State {
     fn end(&mut self, id: i64) {
         self.entries += 1;
         self.ends.remove(&id);
-        let gone: Vec<_> = self.keys.values().filter(|kv| kv.lease == id).cloned().collect();
-        for kv in gone {
+
+        let attached: Vec<_> = self.keys.values().filter(|kv| kv.lease == id).cloned().collect();
+        for kv in attached {
             self.keys.remove(&kv.key);
             let kv = Some(KeyValue { key: kv.key, ..Default::default() });
             self.tell(Event { r#type: EventType::Delete.into(), kv, ..Default::default() });
@@ -149,28 +151,30 @@ impl State {
 
     fn tell(&mut self, event: Event) {
         let Some(kv) = &event.kv else { return };
-        for n in 0..self.watchers.len() {
-            if !inside(&kv.key, &self.watchers[n].key, &self.watchers[n].range_end) {
+        for index in 0..self.watchers.len() {
+            if !inside(&kv.key, &self.watchers[index].key, &self.watchers[index].range_end) {
                 continue;
             }
+
             self.events += 1;
             if self.faults.lose_event_every.is_none_or(|every| !self.events.is_multiple_of(every)) {
-                let watch_id = self.watchers[n].watch_id;
+                let watch_id = self.watchers[index].watch_id;
                 let response = WatchResponse {
                     header: self.header(),
                     watch_id,
                     events: vec![event.clone()],
                     ..Default::default()
                 };
-                self.watchers[n].out.send(Ok(response)).ok();
+                self.watchers[index].out.send(Ok(response)).ok();
             }
         }
     }
 
     fn range(&self, range: &RangeRequest) -> RangeResponse {
-        let found = self.keys.values().filter(|kv| inside(&kv.key, &range.key, &range.range_end));
-        let kvs: Vec<_> = found.cloned().collect();
+        let matching = self.keys.values().filter(|kv| inside(&kv.key, &range.key, &range.range_end));
+        let kvs: Vec<_> = matching.cloned().collect();
         let count = kvs.len() as i64;
+
         RangeResponse {
             header: self.header(),
             kvs: if range.count_only { Vec::new() } else { kvs },
@@ -180,9 +184,9 @@ impl State {
     }
 
     fn renew(&mut self, id: i64) -> i64 {
-        let Some((lasts, end)) = self.ends.get_mut(&id) else { return 0 };
-        *end = Instant::now() + if self.faults.hasty { *lasts / 2 } else { *lasts };
-        lasts.as_secs() as i64
+        let Some((duration, deadline)) = self.ends.get_mut(&id) else { return 0 };
+        *deadline = Instant::now() + if self.faults.hasty { *duration / 2 } else { *duration };
+        duration.as_secs() as i64
     }
 
     pub fn key_count(&self) -> usize {
@@ -214,7 +218,7 @@ fn inside(key: &Bytes, from: &Bytes, end: &Bytes) -> bool {
 }
 
 fn not_here<T>() -> Result<Response<T>, Status> {
-    Err(Status::unimplemented("not in this server"))
+    Err(Status::unimplemented("not implemented by the mock server"))
 }
 
 #[async_trait]
@@ -225,8 +229,9 @@ impl Kv for Server {
         let mut state = self.state();
         state.puts += 1;
         if state.faults.refuse_put_every.is_some_and(|every| state.puts.is_multiple_of(every)) {
-            return Err(Status::unavailable("refused as told"));
+            return Err(Status::unavailable("injected failure"));
         }
+
         state.revision += 1;
         state.put(request.into_inner());
         Ok(Response::new(PutResponse { header: state.header(), ..Default::default() }))
@@ -241,6 +246,7 @@ impl Kv for Server {
         let txn = request.into_inner();
         let succeeded = txn.compare.iter().all(|compare| state.holds(compare));
         state.revision += i64::from(succeeded);
+
         let mut responses = Vec::new();
         for op in if succeeded { txn.success } else { txn.failure } {
             let response = match op.request.unwrap() {
@@ -255,6 +261,7 @@ impl Kv for Server {
             };
             responses.push(ResponseOp { response: Some(response) });
         }
+
         Ok(Response::new(TxnResponse { header: state.header(), succeeded, responses }))
     }
 
@@ -288,12 +295,13 @@ impl Lease for Server {
         let mut state = self.state();
         state.grants += 1;
         state.entries += 1;
+
         let id = state.grants;
         let ttl = request.get_ref().ttl;
-        let lasts = Duration::from_secs(ttl.unsigned_abs());
-        let end = Instant::now() + lasts;
-        state.ends.insert(id, (lasts, end));
-        tokio::spawn(self.clone().outlive(id, end));
+        let duration = Duration::from_secs(ttl.unsigned_abs());
+        let deadline = Instant::now() + duration;
+        state.ends.insert(id, (duration, deadline));
+        tokio::spawn(self.clone().outlive(id, deadline));
         Ok(Response::new(LeaseGrantResponse { id, ttl, ..Default::default() }))
     }
 
@@ -302,7 +310,8 @@ impl Lease for Server {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let mut state = self.state();
-        (state.revokes, state.entries) = (state.revokes + 1, state.entries + 1);
+        state.revokes += 1;
+        state.entries += 1;
         state.ends.remove(&request.get_ref().id);
         Ok(Response::new(LeaseRevokeResponse::default()))
     }
@@ -312,14 +321,14 @@ impl Lease for Server {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let server = self.clone();
-        let answers = request.into_inner().map(move |renewal| {
+        let responses = request.into_inner().map(move |renewal| {
             let mut state = server.state();
             state.renewals += 1;
             let id = renewal?.id;
             let ttl = if state.faults.forget_leases { 0 } else { state.renew(id) };
             Ok(LeaseKeepAliveResponse { id, ttl, ..Default::default() })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lease_time_to_live(
@@ -345,18 +354,19 @@ impl Watch for Server {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (out, answers) = unbounded_channel();
+        let (sender, responses) = unbounded_channel();
         let server = self.clone();
         let mut requests = request.into_inner();
+
         tokio::spawn(async move {
             while let Some(Ok(request)) = requests.next().await {
                 let Some(RequestUnion::CreateRequest(create)) = request.request_union else { continue };
                 let WatchCreateRequest { key, range_end, watch_id, .. } = create;
-                out.send(Ok(WatchResponse { watch_id, created: true, ..Default::default() })).ok();
-                server.state().watchers.push(Watcher { key, range_end, watch_id, out: out.clone() });
+                sender.send(Ok(WatchResponse { watch_id, created: true, ..Default::default() })).ok();
+                server.state().watchers.push(Watcher { key, range_end, watch_id, out: sender.clone() });
             }
         });
-        Ok(Response::new(Box::pin(UnboundedReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(UnboundedReceiverStream::new(responses))))
     }
 }
 
