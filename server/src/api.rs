@@ -1,25 +1,31 @@
 //! The gRPC services of the client port. Each one validates the request, calls the node, and builds
 //! the response header or the error status. A service holds only the handles it needs and does not
 //! access Raft or files directly.
+//!
+//! Before a call reaches its service, it passes these modules in order:
+//!
+//! | module           | purpose                                                              |
+//! |------------------|----------------------------------------------------------------------|
+//! | `authentication` | identifies the caller by token, password or certificate              |
+//! | `authorization`  | checks the method's requirement; handlers check permissions for keys |
+//! | `admission`      | rejects calls on a learner, or without the leader that they require  |
 
+mod admission;
 mod audit;
 mod auth;
-mod caller;
-mod claims;
+mod authentication;
+mod authorization;
 mod cluster;
 mod elections;
 mod header;
 mod health;
-mod identity;
 mod keys;
 mod kv;
 mod lease;
 mod locks;
-mod login;
 mod maintenance;
 mod measured;
 mod message_size;
-mod needs;
 mod offloaded;
 mod reason;
 mod reflection;
@@ -29,6 +35,7 @@ mod reserved;
 mod revisions;
 mod sessions;
 mod status;
+mod streams;
 mod v3election;
 mod v3lock;
 mod waiting;
@@ -58,10 +65,10 @@ use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::node::Node;
 use crate::transport::{Named, Services};
+pub use admission::Admission;
 pub use audit::AuditLayer;
+pub use authentication::{Credentials, IdentityLayer};
 use header::Headers;
-pub use identity::IdentityLayer;
-pub use login::Credentials;
 pub use measured::MeasuredLayer;
 pub use message_size::MessageSizeLayer;
 use offloaded::Offloaded;
@@ -87,7 +94,7 @@ impl Limits {
         self.request_bytes_max + MESSAGE_OVERHEAD
     }
 
-    /// Returns a layer for the routes that refuses too large messages in etcd's words.
+    /// Returns a layer that rejects oversized messages with etcd's error.
     pub fn message_size(&self) -> MessageSizeLayer {
         MessageSizeLayer { bytes_max: self.message_bytes_max() }
     }
@@ -103,17 +110,15 @@ pub fn services(
     credentials: Credentials,
     checks: CheckResults,
     stopping: &Receiver<bool>,
-) -> Services {
+) -> Admission {
     let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learning());
+
     let kv = kv(headers.clone(), node, limits);
     let lease = lease(headers.clone(), node, limits.budget.clone(), stopping);
-    let cluster = cluster::ClusterService {
-        headers: headers.clone(),
-        members: node.members.clone(),
-        read_index: node.read_index.clone(),
-    };
+    let cluster = cluster_service(headers.clone(), node);
     let maintenance = maintenance(headers.clone(), node);
     let watch = watch::WatchService::new(headers.clone(), node);
+
     let sessions =
         sessions::SessionService { headers: headers.clone(), here: node.here(), stopping: stopping.clone() };
     let elections = elections::ElectionsService::new(headers.clone(), node.here());
@@ -130,13 +135,14 @@ pub fn services(
     );
     let revisions = revisions::RevisionsService::new(headers.clone(), node);
     let auth = auth::AuthService {
-        headers,
+        headers: headers.clone(),
         view: node.view.clone(),
         writer: node.writer.clone(),
         permits: node.permits(),
         credentials,
     };
-    macro_rules! sized {
+
+    macro_rules! with_limits {
         ($server:ident, $service:expr $(, $wrapper:ident)?) => {
             Named::new($($wrapper)?(
                 $server::new($service)
@@ -145,26 +151,28 @@ pub fn services(
             ))
         };
     }
-    Services::new([
-        sized!(KvServer, kv),
-        sized!(WatchServer, watch),
-        sized!(LeaseServer, lease),
-        sized!(LocksServer, locks, Offloaded),
-        sized!(SessionsServer, sessions, Offloaded),
-        sized!(ElectionsServer, elections, Offloaded),
-        sized!(RegistryServer, registry, Offloaded),
-        sized!(LockServer, v3lock, Offloaded),
-        sized!(ElectionServer, v3election, Offloaded),
-        sized!(ClusterServer, cluster),
-        sized!(MaintenanceServer, maintenance),
-        sized!(AuthServer, auth),
-        sized!(KeysServer, keys),
-        sized!(RevisionsServer, revisions),
+    let services = Services::new([
+        with_limits!(KvServer, kv),
+        with_limits!(WatchServer, watch),
+        with_limits!(LeaseServer, lease),
+        with_limits!(LocksServer, locks, Offloaded),
+        with_limits!(SessionsServer, sessions, Offloaded),
+        with_limits!(ElectionsServer, elections, Offloaded),
+        with_limits!(RegistryServer, registry, Offloaded),
+        with_limits!(LockServer, v3lock, Offloaded),
+        with_limits!(ElectionServer, v3election, Offloaded),
+        with_limits!(ClusterServer, cluster),
+        with_limits!(MaintenanceServer, maintenance),
+        with_limits!(AuthServer, auth),
+        with_limits!(KeysServer, keys),
+        with_limits!(RevisionsServer, revisions),
         // For generic gRPC tools.
         Named::new(HealthServer::new(health::HealthService::new(node, stopping.clone()))),
-        Named::rare(reflection::CURRENT, || Named::new(reflection::current())),
-        Named::rare(reflection::FORMER, || Named::new(reflection::former())),
-    ])
+        Named::rare(reflection::V1_NAME, || Named::new(reflection::current())),
+        Named::rare(reflection::V1ALPHA_NAME, || Named::new(reflection::former())),
+    ]);
+
+    Admission::new(services, headers, limits.message_bytes_max())
 }
 
 fn kv(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {
@@ -190,6 +198,10 @@ fn lease(headers: Headers, node: &Node, budget: Budget, stopping: &Receiver<bool
         view: node.view.clone(),
         stopping: stopping.clone(),
     }
+}
+
+fn cluster_service(headers: Headers, node: &Node) -> cluster::ClusterService {
+    cluster::ClusterService { headers, members: node.members.clone(), read_index: node.read_index.clone() }
 }
 
 fn maintenance(headers: Headers, node: &Node) -> maintenance::MaintenanceService {

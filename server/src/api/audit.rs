@@ -1,5 +1,5 @@
-//! The audit log: who did what, from where, and with which result. It always has refusals, logins,
-//! and changes that concern others: of users, members, policies, and of others' locks and sessions.
+//! The audit log: user, address, request and result of calls. It always records denied calls,
+//! logins, and administrative changes of users, members, policies, locks and sessions.
 //!
 //! Each entry has the call's first message without values and passwords.
 
@@ -107,7 +107,7 @@ struct Audit {
     messages: BTreeMap<String, MessageDescriptor>,
 }
 
-/// Returns whether a call failed because of who its caller is.
+/// Returns whether a call failed authentication or authorization.
 fn is_refusal(status: &Status) -> bool {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => true,
@@ -132,18 +132,19 @@ impl Audit {
     }
 
     fn write(&self, origin: &Origin, caller: Option<&Caller>, request: Json, status: &Status) {
-        let (user, by) = match caller {
+        let (user, known_by) = match caller {
             Some(Caller::User(author)) => {
-                let by = if author.auth_revision == BY_CERTIFICATE { "certificate" } else { "login" };
-                (Json::from(&*author.user), by)
+                let known_by = if author.auth_revision == BY_CERTIFICATE { "certificate" } else { "login" };
+                (Json::from(&*author.user), known_by)
             }
             Some(Caller::InvalidToken) => (Json::Null, "invalid token"),
             Some(Caller::Anonymous) | None => (Json::Null, "nothing"),
         };
+
         let mut entry = Map::new();
         entry.insert("member".into(), json!(self.member));
         entry.insert("user".into(), user);
-        entry.insert("known_by".into(), json!(by));
+        entry.insert("known_by".into(), json!(known_by));
         entry.insert("address".into(), json!(origin.address));
         entry.insert("method".into(), json!(origin.path.trim_start_matches('/')));
         entry.insert("request".into(), request);
@@ -151,6 +152,7 @@ impl Audit {
         if !status.message().is_empty() {
             entry.insert("message".into(), json!(status.message()));
         }
+
         self.log.write(entry);
     }
 
@@ -159,8 +161,11 @@ impl Audit {
         // The message follows a flag byte and its length.
         let length = bytes.get(1..5).and_then(|length| length.try_into().ok()).map(u32::from_be_bytes);
         let message = length.and_then(|length| bytes.get(5..5 + length as usize));
-        let kind = self.messages.get(&call.origin.path).cloned();
-        let decoded = kind.zip(message).and_then(|(kind, bytes)| DynamicMessage::decode(kind, bytes).ok());
+
+        let descriptor = self.messages.get(&call.origin.path).cloned();
+        let decoded = descriptor
+            .zip(message)
+            .and_then(|(descriptor, bytes)| DynamicMessage::decode(descriptor, bytes).ok());
         decoded.map_or(Json::Null, |message| shown(&message))
     }
 }
@@ -202,6 +207,7 @@ impl AuditLayer {
     /// The file cannot be opened.
     pub fn new(config: &Config) -> Result<AuditLayer, Error> {
         let Some(path) = &config.auth.audit_log else { return Ok(AuditLayer { audit: None }) };
+
         let messages = messages();
         let log = AuditLog::open(path)?;
         let member = config.name.clone();
@@ -212,14 +218,15 @@ impl AuditLayer {
 
 /// Returns the request message of each method, by path.
 fn messages() -> BTreeMap<String, MessageDescriptor> {
-    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("the compiler wrote the descriptors");
-    let of_service = |service: ServiceDescriptor| {
-        let named = |method: MethodDescriptor| {
+    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
+    let service_entries = |service: ServiceDescriptor| {
+        let entry = |method: MethodDescriptor| {
             (format!("/{}/{}", service.full_name(), method.name()), method.input())
         };
-        service.methods().map(named).collect::<Vec<_>>()
+        service.methods().map(entry).collect::<Vec<_>>()
     };
-    pool.services().flat_map(of_service).collect()
+
+    pool.services().flat_map(service_entries).collect()
 }
 
 #[derive(Clone)]
@@ -258,12 +265,15 @@ impl Call {
         let caller = response.extensions().get::<Caller>();
         let ended = status.is_some();
         let status = status.unwrap_or_else(|| Status::ok(""));
+
         if origin.audit.is_logged(&origin.path, &status) {
             origin.audit.write(&origin, caller, origin.audit.request(&self), &status);
         }
+
         if ended {
             return response;
         }
+
         let caller = caller.cloned();
         response.map(|body| Body::new(Watched { body, late: StreamAudit::new(origin, caller) }))
     }
@@ -277,14 +287,15 @@ where
     type Error = Infallible;
     type Future = Answer<S::Future>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Answer<S::Future> {
         let Some(audit) = &self.audit else {
             return Answer { answer: self.service.call(request), logged: None };
         };
+
         let origin = request.extensions_mut().get_or_insert_default::<RequestOrigin>();
         origin.is_audited = true;
         let address = origin.connection.address;
@@ -294,9 +305,10 @@ where
             address: address.map(|address| address.to_string()),
         });
         request.extensions_mut().insert(origin.clone());
+
         let call = Call { origin, message: Arc::default() };
-        let copy = Arc::downgrade(&call.message);
-        let request = request.map(|body| Body::new(Copied { body, copy, room: MESSAGE_BYTES_MAX }));
+        let recorded = Arc::downgrade(&call.message);
+        let request = request.map(|body| Body::new(Copied { body, copy: recorded, room: MESSAGE_BYTES_MAX }));
         Answer { answer: self.service.call(request), logged: Some(Box::new(call)) }
     }
 }
@@ -313,8 +325,8 @@ where
 {
     type Output = F::Output;
 
-    fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<F::Output> {
-        let Ok(response) = ready!(Pin::new(&mut self.answer).poll(task));
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let Ok(response) = ready!(Pin::new(&mut self.answer).poll(context));
         Poll::Ready(Ok(match self.logged.take() {
             Some(call) => call.answered(response),
             None => response,
@@ -336,16 +348,17 @@ impl http_body::Body for Copied {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::data_ref)
             && self.room > 0
-            && let Some(copy) = self.copy.upgrade()
+            && let Some(recorded) = self.copy.upgrade()
         {
             self.room = self.room.saturating_sub(data.len());
-            copy.lock().push(data.clone());
+            recorded.lock().push(data.clone());
         }
+
         Poll::Ready(frame)
     }
 
@@ -363,11 +376,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lists_name_methods_that_exist() {
+    fn listed_methods_exist() {
         let messages = messages();
         for path in ALWAYS {
             assert!(messages.contains_key(*path), "{path}");
         }
+
         // The reflection service has descriptors of its own.
         for name in READS.iter().filter(|name| **name != "ServerReflectionInfo") {
             assert!(messages.keys().any(|path| path.ends_with(&format!("/{name}"))), "{name}");

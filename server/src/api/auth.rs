@@ -13,9 +13,9 @@ use tenure_state::AuthRefusal;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+use super::authentication::login::{Credentials, unusable};
 use super::header::Headers;
-use super::login::{Credentials, unusable};
-use super::{caller, identity, status};
+use super::{authentication, status};
 use crate::credentials::SignError;
 use crate::ids::Dice;
 use crate::node::{Permits, View, Writer};
@@ -50,6 +50,16 @@ impl AuthService {
         Ok(Some(self.headers.at(written.revision)))
     }
 
+    /// Proposes a change on behalf of the request's caller.
+    async fn write_as_caller<T>(
+        &self,
+        request: Request<T>,
+        to_change: impl FnOnce(T) -> Change,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let author = authentication::author(&request)?;
+        self.write(Some(author), to_change(request.into_inner())).await
+    }
+
     /// Waits until this member has applied everything committed so far, and returns a header.
     async fn current(&self) -> Result<Option<ResponseHeader>, Status> {
         self.permits.catch_up().await.map_err(status::of)?;
@@ -61,9 +71,10 @@ impl AuthService {
         if !password.is_empty() || hashed.is_empty() {
             return self.credentials.passwords.hash(password).await.map_err(unusable);
         }
+
         let hash = STANDARD.decode(hashed).map_err(|error| {
             Status::invalid_argument(format!(
-                "tenure: hashedPassword is no base64: {error}; send the password instead"
+                "tenure: hashedPassword is not valid base64: {error}; send the password instead"
             ))
         })?;
         Ok(hash.into())
@@ -74,6 +85,7 @@ impl AuthService {
         if let Some(key) = self.permits.signing_key() {
             return Ok(key.0);
         }
+
         self.write(None, Change::Enable(new_signing_key())).await?;
         let key = self.permits.signing_key();
         key.map(|key| key.0).ok_or_else(|| status::of(Unavailable::TimedOut.into()))
@@ -84,27 +96,18 @@ fn new_signing_key() -> AuthEnable {
     AuthEnable { signing_key: Bytes::copy_from_slice(&Dice::from_system().bytes::<32>()) }
 }
 
-/// Answers a request that changes users or roles, on behalf of its caller.
-macro_rules! change {
-    ($service:ident, $request:ident, $Answer:ident, $change:expr) => {{
-        caller::admit($request.metadata(), &$service.headers)?;
-        let author = identity::author(&$request)?;
-        let header = $service.write(Some(author), $change($request.into_inner())).await?;
-        Ok(Response::new($Answer { header }))
-    }};
-}
-
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn auth_status(
         &self,
         request: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let machine = self.view.machine();
         let header = Some(self.headers.at(machine.revision()));
         let enabled = machine.auth().is_enabled();
         let auth_revision = machine.auth().revision();
+
         let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
         if !author.user.is_empty() && machine.access(Some(&author)).is_ok() {
             // Tells a client that is known by its certificate which user it is.
@@ -117,24 +120,26 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        change!(self, request, AuthEnableResponse, |_| Change::Enable(new_signing_key()))
+        let header = self.write_as_caller(request, |_| Change::Enable(new_signing_key())).await?;
+        Ok(Response::new(AuthEnableResponse { header }))
     }
 
     async fn auth_disable(
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Result<Response<AuthDisableResponse>, Status> {
-        change!(self, request, AuthDisableResponse, |_| Change::Disable(true))
+        let header = self.write_as_caller(request, |_| Change::Disable(true)).await?;
+        Ok(Response::new(AuthDisableResponse { header }))
     }
 
     async fn authenticate(
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let AuthenticateRequest { name, password } = request.into_inner();
         let header = self.current().await?;
         let token = self.credentials.verify(name, password).await?;
+
         let key = self.signing_key().await?;
         let token = self
             .credentials
@@ -148,37 +153,39 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let AuthUserAddRequest { name, password, options, .. } = request.get_ref().clone();
         let no_password = options.is_some_and(|options| options.no_password);
         // Like etcd, this ignores a hash that the client sends.
         let password_hash = if no_password { Bytes::new() } else { self.hash(password, "").await? };
+
         let add = UserAdd { name, password_hash, no_password };
-        change!(self, request, AuthUserAddResponse, |_| Change::UserAdd(add))
+        let header = self.write_as_caller(request, |_| Change::UserAdd(add)).await?;
+        Ok(Response::new(AuthUserAddResponse { header }))
     }
 
     async fn user_get(
         &self,
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let header = self.current().await?;
         let machine = self.view.machine();
         let name = &request.get_ref().name;
+
+        // Users may read their own record.
         let access = machine.access(Some(&author)).map_err(status::denied)?;
         if author.user.is_empty() || author.user != *name {
             access.root().map_err(status::denied)?;
         }
+
         let user = machine.auth().user(name).ok_or_else(|| status::denied(AuthRefusal::UserNotFound))?;
         Ok(Response::new(AuthUserGetResponse { header, roles: user.roles.iter().cloned().collect() }))
     }
 
     async fn user_list(
         &self,
-        request: Request<AuthUserListRequest>,
+        _request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let header = self.current().await?;
         let users = self.view.machine().auth().users().map(str::to_owned).collect();
         Ok(Response::new(AuthUserListResponse { header, users }))
@@ -188,60 +195,63 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserDeleteRequest>,
     ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        change!(self, request, AuthUserDeleteResponse, |request: AuthUserDeleteRequest| Change::UserDelete(
-            request.name
-        ))
+        let header = self.write_as_caller(request, |request| Change::UserDelete(request.name)).await?;
+        Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
     async fn user_change_password(
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
         let password_hash = self.hash(password, &hashed_password).await?;
+
         let change = PasswordChange { name, password_hash, recovery: false };
-        change!(self, request, AuthUserChangePasswordResponse, |_| Change::PasswordChange(change))
+        let header = self.write_as_caller(request, |_| Change::PasswordChange(change)).await?;
+        Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
     async fn user_grant_role(
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        change!(self, request, AuthUserGrantRoleResponse, Change::UserGrantRole)
+        let header = self.write_as_caller(request, Change::UserGrantRole).await?;
+        Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
     async fn user_revoke_role(
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        change!(self, request, AuthUserRevokeRoleResponse, Change::UserRevokeRole)
+        let header = self.write_as_caller(request, Change::UserRevokeRole).await?;
+        Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
     async fn role_add(
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        change!(self, request, AuthRoleAddResponse, |request: AuthRoleAddRequest| Change::RoleAdd(
-            request.name
-        ))
+        let header = self.write_as_caller(request, |request| Change::RoleAdd(request.name)).await?;
+        Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
     async fn role_get(
         &self,
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let header = self.current().await?;
         let machine = self.view.machine();
         let auth = machine.auth();
         let name = &request.get_ref().role;
+
+        // Users may read their own roles.
         let access = machine.access(Some(&author)).map_err(status::denied)?;
         let has_role = auth.user(&author.user).is_some_and(|user| user.roles.contains(name));
         if !has_role {
             access.root().map_err(status::denied)?;
         }
+
         let role = auth.role(name).ok_or_else(|| status::denied(AuthRefusal::RoleNotFound))?;
         let mut perm: Vec<_> = role.permissions().collect();
         if name == tenure_state::auth::ROOT {
@@ -252,9 +262,8 @@ impl Auth for AuthService {
 
     async fn role_list(
         &self,
-        request: Request<AuthRoleListRequest>,
+        _request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let header = self.current().await?;
         let roles = self.view.machine().auth().roles().map(str::to_owned).collect();
         Ok(Response::new(AuthRoleListResponse { header, roles }))
@@ -264,22 +273,23 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleDeleteRequest>,
     ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        change!(self, request, AuthRoleDeleteResponse, |request: AuthRoleDeleteRequest| Change::RoleDelete(
-            request.role
-        ))
+        let header = self.write_as_caller(request, |request| Change::RoleDelete(request.role)).await?;
+        Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
     async fn role_grant_permission(
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        change!(self, request, AuthRoleGrantPermissionResponse, Change::RoleGrantPermission)
+        let header = self.write_as_caller(request, Change::RoleGrantPermission).await?;
+        Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
     async fn role_revoke_permission(
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        change!(self, request, AuthRoleRevokePermissionResponse, Change::RoleRevokePermission)
+        let header = self.write_as_caller(request, Change::RoleRevokePermission).await?;
+        Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 }

@@ -6,7 +6,7 @@ use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, status};
+use super::status;
 use crate::node::{Members, ReadIndex};
 
 pub struct ClusterService {
@@ -28,10 +28,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         if request.into_inner().linearizable {
             self.read_index.confirm().await.map_err(|error| status::of(error.into()))?;
         }
+
         let members = listed(&self.members.list());
         Ok(Response::new(MemberListResponse { header: self.header(), members }))
     }
@@ -40,9 +40,9 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let MemberAddRequest { peer_urls, is_learner } = request.into_inner();
         let (added, members) = self.members.add(&peer_urls, is_learner).await.map_err(status::of)?;
+
         let member = Some(member(&added));
         let members = listed(&members);
         Ok(Response::new(MemberAddResponse { header: self.header(), member, members }))
@@ -52,7 +52,6 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let members = self.members.remove(request.into_inner().id).await.map_err(status::of)?;
         Ok(Response::new(MemberRemoveResponse { header: self.header(), members: listed(&members) }))
     }
@@ -61,7 +60,6 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let MemberUpdateRequest { id, peer_urls } = request.into_inner();
         let members = self.members.update(id, &peer_urls).await.map_err(status::of)?;
         Ok(Response::new(MemberUpdateResponse { header: self.header(), members: listed(&members) }))
@@ -71,7 +69,6 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let members = self.members.promote(request.into_inner().id).await.map_err(status::of)?;
         Ok(Response::new(MemberPromoteResponse { header: self.header(), members: listed(&members) }))
     }

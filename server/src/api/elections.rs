@@ -7,7 +7,7 @@ use futures::stream;
 use tenure_grpc::tenure_v1::elections_server::Elections as ElectionsApi;
 use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::internal::{Author, Claims};
-use tenure_proto::tenure::v1::campaign_event::{self, Event as Told};
+use tenure_proto::tenure::v1::campaign_event::{self, Event as CampaignUpdate};
 use tenure_proto::tenure::v1::election_event::{self, Event};
 use tenure_proto::tenure::v1::transfer_event::Phase;
 use tenure_proto::tenure::v1::*;
@@ -17,11 +17,12 @@ use tenure_state::Revision;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 
+use super::authorization::claims::{self, ELECTION};
 use super::header::Headers;
-use super::{caller, claims, identity, reason};
+use super::streams::{self, Answers};
+use super::{admission, authentication, reason};
 use crate::node::LocalStore;
 use crate::offload::{self, Lane};
-use claims::ELECTION;
 
 /// Maximum time between two events of a stream, so that clients can tell a quiet stream from a dead
 /// one.
@@ -41,16 +42,16 @@ pub struct ElectionsService {
 }
 
 impl ElectionsService {
-    pub fn new(headers: Headers, here: LocalStore) -> ElectionsService {
-        let elections = Elections::new(here.clone(), Root::server());
-        ElectionsService { headers, here, elections }
+    pub fn new(headers: Headers, store: LocalStore) -> ElectionsService {
+        let elections = Elections::new(store.clone(), Root::server());
+        ElectionsService { headers, here: store, elections }
     }
 
     /// Returns the recipe for writes on behalf of the caller.
     async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, Elections>, Status> {
         Ok(match claims::on_behalf(&self.here, author, claims).await? {
             Cow::Borrowed(_) => Cow::Borrowed(&self.elections),
-            Cow::Owned(here) => Cow::Owned(Elections::new(here, Root::server())),
+            Cow::Owned(store) => Cow::Owned(Elections::new(store, Root::server())),
         })
     }
 
@@ -75,6 +76,7 @@ impl ElectionsService {
         if !self.here.permits().is_enabled() {
             return Ok(Cow::Borrowed(&self.elections));
         }
+
         let request = ElectionLeaderRequest { name: name.to_owned(), detail: false };
         let term = self.elections.leader(&request).await.map_err(reason::of)?.term;
         let leader = term.filter(|term| term.token == token).and_then(|term| term.leader);
@@ -89,150 +91,153 @@ impl ElectionsService {
 #[tonic::async_trait]
 impl ElectionsApi for ElectionsService {
     async fn stand(&self, request: Request<CampaignRequest>) -> Result<Response<StandResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
         self.here.admit_acquisition(request.get_ref().acquisition_id).await.map_err(reason::failed)?;
-        let answer = elections.stand(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(StandResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.stand(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(StandResponse { header: self.header(response.header), ..response }))
     }
 
     async fn update_candidate(
         &self,
         request: Request<UpdateCandidateRequest>,
     ) -> Result<Response<UpdateCandidateResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
-        let answer = elections.update_candidate(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(UpdateCandidateResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.update_candidate(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(UpdateCandidateResponse { header: self.header(response.header), ..response }))
     }
 
     async fn proclaim(
         &self,
         request: Request<ElectionProclaimRequest>,
     ) -> Result<Response<ElectionProclaimResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
-        let answer = elections.proclaim(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(ElectionProclaimResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.proclaim(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(ElectionProclaimResponse { header: self.header(response.header), ..response }))
     }
 
     async fn resign(
         &self,
         request: Request<ElectionResignRequest>,
     ) -> Result<Response<ElectionResignResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
-        let answer = elections.resign(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(ElectionResignResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.resign(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(ElectionResignResponse { header: self.header(response.header), ..response }))
     }
 
     async fn withdraw(
         &self,
         request: Request<WithdrawRequest>,
     ) -> Result<Response<WithdrawResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
-        let answer = elections.withdraw(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(WithdrawResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.withdraw(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(WithdrawResponse { header: self.header(response.header), ..response }))
     }
 
     async fn leader(
         &self,
         request: Request<ElectionLeaderRequest>,
     ) -> Result<Response<ElectionLeaderResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
+
         let read = async { self.elections.leader(request.get_ref()).await.map_err(reason::of) };
-        let answer = claims::reading(&self.here, &author, &claims, read).await?;
-        Ok(Response::new(ElectionLeaderResponse { header: self.header(answer.header), ..answer }))
+        let response = claims::reading(&self.here, &author, &claims, read).await?;
+        Ok(Response::new(ElectionLeaderResponse { header: self.header(response.header), ..response }))
     }
 
     async fn history(
         &self,
         request: Request<ElectionHistoryRequest>,
     ) -> Result<Response<ElectionHistoryResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
+
         let read = async { self.elections.history(request.get_ref()).await.map_err(reason::of) };
-        let answer = claims::reading(&self.here, &author, &claims, read).await?;
-        Ok(Response::new(ElectionHistoryResponse { header: self.header(answer.header), ..answer }))
+        let response = claims::reading(&self.here, &author, &claims, read).await?;
+        Ok(Response::new(ElectionHistoryResponse { header: self.header(response.header), ..response }))
     }
 
     async fn depose(&self, request: Request<DeposeRequest>) -> Result<Response<DeposeResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let elections = self.on_behalf(&author, claims::to_administer()).await?;
-        let answer = elections.depose(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(DeposeResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.depose(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(DeposeResponse { header: self.header(response.header), ..response }))
     }
 
     async fn policy(
         &self,
         request: Request<ElectionPolicyRequest>,
     ) -> Result<Response<ElectionPolicyResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let claims = match request.get_ref().set {
             Some(_) => claims::to_administer(),
             None => claims::to_read(ELECTION, &request.get_ref().name),
         };
         let elections = self.on_behalf(&author, claims).await?;
-        let answer = elections.policy(request.get_ref()).await.map_err(reason::of)?;
-        Ok(Response::new(ElectionPolicyResponse { header: self.header(answer.header), ..answer }))
+
+        let response = elections.policy(request.get_ref()).await.map_err(reason::of)?;
+        Ok(Response::new(ElectionPolicyResponse { header: self.header(response.header), ..response }))
     }
 
     async fn list(
         &self,
         request: Request<ListElectionsRequest>,
     ) -> Result<Response<ListElectionsResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let claims = claims::to_list(ELECTION, &request.get_ref().prefix);
+
         let read = async { self.elections.list(request.get_ref()).await.map_err(reason::of) };
-        let answer = claims::reading(&self.here, &author, &claims, read).await?;
-        Ok(Response::new(ListElectionsResponse { header: self.header(answer.header), ..answer }))
+        let response = claims::reading(&self.here, &author, &claims, read).await?;
+        Ok(Response::new(ListElectionsResponse { header: self.header(response.header), ..response }))
     }
 
-    type CampaignStream = caller::Answers<CampaignEvent>;
+    type CampaignStream = Answers<CampaignEvent>;
 
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<Self::CampaignStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
         let request = request.into_inner();
         if request.withdraw_on_disconnect && request.acquisition_id != 0 {
             return Err(reason::invalid("withdraw_on_disconnect cannot be combined with acquisition_id"));
         }
+
         let elections = self.for_session(&author, &request.name, request.session_id).await?;
         let claims = claims::to_write(ELECTION, &request.name);
         self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
-        let candidacy = match request.withdraw_on_disconnect {
-            true => Candidacy::begin_apart(elections.into_owned(), self.elections.clone(), request).await,
-            false => Candidacy::begin(&elections, &request).await,
+
+        let candidacy = if request.withdraw_on_disconnect {
+            Candidacy::begin_apart(elections.into_owned(), self.elections.clone(), request).await
+        } else {
+            Candidacy::begin(&elections, &request).await
         };
         let candidacy = candidacy.map_err(reason::of)?;
+
         let headers = self.headers.clone();
-        let told = stream::unfold(Some(candidacy), move |candidacy| {
+        let events = stream::unfold(Some(candidacy), move |candidacy| {
             let headers = headers.clone();
             async move {
                 let mut candidacy = candidacy?;
@@ -246,23 +251,24 @@ impl ElectionsApi for ElectionsService {
                 }
             }
         });
-        let told = claims::stream_while_permitted(&self.here, author, claims, told);
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, told)))
+
+        let events = claims::stream_while_permitted(&self.here, author, claims, events);
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, events)))
     }
 
-    type ObserveStream = caller::Answers<ElectionEvent>;
+    type ObserveStream = Answers<ElectionEvent>;
 
     async fn observe(
         &self,
         request: Request<ElectionObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
+
         let observation = self.elections.observe(request.get_ref()).await.map_err(reason::of)?;
         let headers = self.headers.clone();
-        let seen = stream::unfold(Some(observation), move |observation| {
+        let events = stream::unfold(Some(observation), move |observation| {
             let headers = headers.clone();
             async move {
                 let mut observation = observation?;
@@ -275,58 +281,62 @@ impl ElectionsApi for ElectionsService {
                 }
             }
         });
-        let seen = claims::stream_while_permitted(&self.here, author, claims, seen);
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, seen)))
+
+        let events = claims::stream_while_permitted(&self.here, author, claims, events);
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, events)))
     }
 
-    type TransferStream = caller::Answers<TransferEvent>;
+    type TransferStream = Answers<TransferEvent>;
 
     async fn transfer(
         &self,
         request: Request<TransferRequest>,
     ) -> Result<Response<Self::TransferStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
+
         // Skipping the wait lets two leaders overlap, which only an administrator may choose.
-        let claims = match request.get_ref().skip_delay {
-            true => claims::to_administer(),
-            false => claims::to_write(ELECTION, &request.get_ref().name),
+        let claims = if request.get_ref().skip_delay {
+            claims::to_administer()
+        } else {
+            claims::to_write(ELECTION, &request.get_ref().name)
         };
         let elections = self.on_behalf(&author, claims).await?;
-        let following = elections.transfer(request.get_ref()).await.map_err(reason::of)?;
+
+        let transfer = elections.transfer(request.get_ref()).await.map_err(reason::of)?;
         let headers = self.headers.clone();
-        let told = stream::unfold(Some(following), move |following| {
+        let events = stream::unfold(Some(transfer), move |transfer| {
             let headers = headers.clone();
             async move {
-                let mut following = following?;
-                match followed(&mut following).await {
+                let mut transfer = transfer?;
+                match followed(&mut transfer).await {
                     Ok(Some(event)) => {
                         let header = event.header.map(|header| headers.at(Revision(header.revision)));
-                        Some((Ok(TransferEvent { header, ..event }), Some(following)))
+                        Some((Ok(TransferEvent { header, ..event }), Some(transfer)))
                     }
                     Ok(None) => None,
                     Err(error) => Some((Err(reason::of(error)), None)),
                 }
             }
         });
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, told)))
+
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, events)))
     }
 }
 
 /// Returns the next event for an observer, or a progress event after [`PROGRESS`].
 async fn seen(observation: &mut Observation<LocalStore>) -> Result<(i64, Event), Error> {
     match tokio::time::timeout(PROGRESS, observation.next()).await {
-        Ok(told) => Ok(told?),
+        Ok(event) => Ok(event?),
         Err(_) => Ok((observation.revision(), Event::Progress(election_event::Progress {}))),
     }
 }
 
-async fn followed(following: &mut TransferProgress<LocalStore>) -> Result<Option<TransferEvent>, Error> {
-    match tokio::time::timeout(PROGRESS, following.next()).await {
-        Ok(told) => told,
+async fn followed(transfer: &mut TransferProgress<LocalStore>) -> Result<Option<TransferEvent>, Error> {
+    match tokio::time::timeout(PROGRESS, transfer.next()).await {
+        Ok(event) => event,
         Err(_) => {
-            let header = Some(ResponseHeader { revision: following.revision(), ..Default::default() });
+            let header = Some(ResponseHeader { revision: transfer.revision(), ..Default::default() });
             let phase = Phase::Progress.into();
             Ok(Some(TransferEvent { header, phase, ..TransferEvent::default() }))
         }
@@ -348,26 +358,30 @@ impl Candidacy {
     /// this, the candidate would be left behind.
     async fn begin_apart(
         elections: Elections,
-        of_cluster: Elections,
+        cluster_elections: Elections,
         request: CampaignRequest,
     ) -> Result<Candidacy, Error> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         tokio::spawn(offload::run(Lane::Bulk, async move {
             let CampaignRequest { name, session_id, candidate_id, .. } = request.clone();
-            let request_to_leave = WithdrawRequest { name, session_id, candidate_id };
-            let leaving = Leaving { elections: of_cluster, request: request_to_leave };
+            let withdrawal = WithdrawRequest { name, session_id, candidate_id };
+            let guard = Leaving { elections: cluster_elections, request: withdrawal };
+
             let campaign = elections.campaign(&request).await;
             // If the caller is gone, this drops the candidacy, which withdraws it.
-            let _ = tell.send(campaign.map(|campaign| Candidacy { campaign, _leaving: Some(leaving) }));
+            let _ = sender.send(campaign.map(|campaign| Candidacy { campaign, _leaving: Some(guard) }));
         }));
-        told.await.unwrap_or_else(|_| Err(Failure::Unavailable(Cause::Stopping.into()).into()))
+
+        receiver.await.unwrap_or_else(|_| Err(Failure::Unavailable(Cause::Stopping.into()).into()))
     }
 
     /// Returns the next event for the candidate, or a progress event after [`PROGRESS`].
-    async fn next(&mut self) -> Result<Option<(i64, Told)>, Error> {
+    async fn next(&mut self) -> Result<Option<(i64, CampaignUpdate)>, Error> {
         match tokio::time::timeout(PROGRESS, self.campaign.next()).await {
-            Ok(told) => Ok(told?),
-            Err(_) => Ok(Some((self.campaign.revision(), Told::Progress(campaign_event::Progress {})))),
+            Ok(event) => Ok(event?),
+            Err(_) => {
+                Ok(Some((self.campaign.revision(), CampaignUpdate::Progress(campaign_event::Progress {}))))
+            }
         }
     }
 }
@@ -391,7 +405,7 @@ async fn leave(elections: Elections, request: WithdrawRequest) {
         match elections.withdraw(&request).await {
             Ok(_) | Err(Error::Refused(_)) => return,
             Err(Error::Failed(failure)) => {
-                tracing::debug!(%failure, "could not withdraw a candidate whose caller is gone");
+                tracing::debug!(%failure, "cannot withdraw the candidate of a disconnected caller");
             }
         }
         tokio::time::sleep(PAUSE).await;

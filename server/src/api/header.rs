@@ -53,7 +53,7 @@ impl Headers {
         let leadership = self.leadership.clone();
         async move {
             let mut leadership = (*leadership).clone();
-            if leadership.wait_for(|now| now.long_lost).await.is_err() {
+            if leadership.wait_for(|state| state.long_lost).await.is_err() {
                 // The member stops, which ends its streams elsewhere.
                 std::future::pending().await
             }

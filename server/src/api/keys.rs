@@ -7,7 +7,7 @@ use tenure_state::check;
 use tonic::{Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, identity, status};
+use super::{authentication, status};
 use crate::node::Reader;
 
 pub struct KeysService {
@@ -21,11 +21,11 @@ impl Keys for KeysService {
         &self,
         request: Request<LastChangesRequest>,
     ) -> Result<Response<LastChangesResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LastChangesRequest { key, range_end, limit } = request.into_inner();
         let range = RangeRequest { key, range_end, limit, ..RangeRequest::default() };
         check::range(&range).map_err(|refusal| status::refused(&refusal))?;
+
         let (mut response, revision) = self.reader.last_changes(&author, &range).await.map_err(status::of)?;
         response.header = Some(self.headers.at(revision));
         Ok(Response::new(response))

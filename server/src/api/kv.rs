@@ -2,21 +2,26 @@
 
 use std::pin::Pin;
 
-use futures::future::Either;
-use futures::{FutureExt, Stream};
+use futures::Stream;
 use tenure_grpc::etcdserverpb::kv_server::Kv;
 use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Command};
+use tenure_recipes::guard;
 use tenure_state::{Response as Outcome, Revision, check, txn};
+use tonic::codegen::http::HeaderName;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, identity, reply, reserved, status};
+use super::{admission, authentication, reason, reply, reserved, status};
 use crate::budget::{Budget, Reservation};
 use crate::bulk;
 use crate::node::{Error, Permits, Quota, Read, Reader, Sweeper, Writer, Written};
+
+/// Name of the metadata that carries guards. Static, because parsing it costs more than the lookup.
+static GUARD: HeaderName = HeaderName::from_static("tenure-guard");
 
 pub struct KvService {
     pub headers: Headers,
@@ -30,30 +35,8 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Proposes a write and waits for its result. The guards are evaluated when the log entry is
-    /// applied.
-    ///
-    /// Not an async function, because its future would keep room for the command.
-    fn write(
-        &self,
-        author: Author,
-        operation: Operation,
-        guards: Vec<Compare>,
-    ) -> impl Future<Output = Result<Read<Outcome>, Status>> + Send {
-        let may_read = matches!(operation, Operation::Txn(_) | Operation::DeleteRange(_));
-        let command =
-            Command { author: Some(author), guards, operation: Some(operation), ..Command::default() };
-        if may_read || self.permits.is_by_stranger(&command) {
-            return Either::Left(Box::pin(self.check_and_write(command)));
-        }
-
-        Either::Right(self.writer.write(command).map(|written| {
-            let Written { response, revision, .. } = written.map_err(status::of)?;
-            Ok(Read { response, revision, reservation: Reservation::default() })
-        }))
-    }
-
-    async fn check_and_write(&self, command: Command) -> Result<Read<Outcome>, Status> {
+    /// Proposes a write whose response may contain ranges, and reads those after it was applied.
+    async fn write_and_read(&self, command: Command) -> Result<Read<Outcome>, Status> {
         self.permits.proposal(&command).await.map_err(status::of)?;
         self.reader.check_response_size(&self.budget, &command).await.map_err(status::of)?;
 
@@ -75,7 +58,7 @@ impl KvService {
         Ok(read)
     }
 
-    /// Returns the response to a write. What apply has read for it is charged now.
+    /// Returns the response to a write, and charges it to the budget unless it has a reservation.
     fn reply<M: reply::Divisible>(&self, message: M, reservation: Reservation) -> Response<M> {
         if reservation.is_counted() {
             reply::unary(message, reservation)
@@ -89,10 +72,32 @@ impl KvService {
     }
 }
 
+/// Builds a client's command. The guards are evaluated when its log entry is applied.
+fn new_command(author: Author, operation: Operation, guards: Vec<Compare>) -> Command {
+    Command { author: Some(author), guards, operation: Some(operation), ..Command::default() }
+}
+
+/// Parses the metadata `tenure-guard`. The request takes effect only if all guards hold.
+fn parse_guards(metadata: &MetadataMap) -> Result<Vec<Compare>, Status> {
+    let mut guards = Vec::new();
+    for value in metadata.as_ref().get_all(&GUARD) {
+        let text = value
+            .to_str()
+            .map_err(|_| reason::invalid("tenure: the tenure-guard metadata must be printable ASCII"))?;
+        let parsed = guard::parse(text).map_err(|error| reason::invalid(format!("tenure: {error}")))?;
+
+        guards.extend(parsed);
+        if guards.len() > guard::GUARDS_MAX {
+            return Err(reason::invalid("tenure: the request has more than 64 guards"));
+        }
+    }
+    Ok(guards)
+}
+
 /// Returns the error for a response that does not match the request type. Only a bug in this server
 /// causes it.
 fn mismatched(outcome: &Outcome) -> Status {
-    Status::internal(format!("tenure: the cluster answered another question: {outcome:?}"))
+    Status::internal(format!("tenure: unexpected response type: {outcome:?}"))
 }
 
 /// Changes the shape of a response, on a blocking thread if it is large.
@@ -107,9 +112,8 @@ async fn rearrange<T: Send + 'static>(
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let admit = if request.serializable { caller::admit_to_learner } else { caller::admit };
-        admit(&metadata, &self.headers)?;
-        let author = identity::author_in(&extensions)?;
+        admission::check_range(metadata.as_ref(), &self.headers, request.serializable)?;
+        let author = authentication::author_in(&extensions)?;
         check::range(&request).map_err(|refusal| status::refused(&refusal))?;
 
         let Read { response, reservation, .. } = self.read(author, &request).await?;
@@ -117,35 +121,37 @@ impl Kv for KvService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let guards = caller::guards(request.metadata())?;
+        let author = authentication::author(&request)?;
+        let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::put(&request).map_err(|refusal| status::refused(&refusal))?;
         reserved::check(&request.key)?;
         self.quota.admit(request.key.len() + request.value.len()).await.map_err(status::of)?;
 
-        let Read { response, revision, reservation } =
-            self.write(author, Operation::Put(request), guards).await?;
+        let command = new_command(author, Operation::Put(request), guards);
+        self.permits.proposal(&command).await.map_err(status::of)?;
+        let Written { response, revision, .. } = self.writer.write(command).await.map_err(status::of)?;
+
         let Outcome::Put(response) = response else { return Err(mismatched(&response)) };
-        Ok(self.reply(PutResponse { header: self.header(revision), ..response }, reservation))
+        Ok(reply::charged(PutResponse { header: self.header(revision), ..response }, &self.budget))
     }
 
     async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let guards = caller::guards(request.metadata())?;
+        let author = authentication::author(&request)?;
+        let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::delete_range(&request).map_err(|refusal| status::refused(&refusal))?;
+
         let operation = match reserved::remainder(&request)? {
             None => Operation::DeleteRange(request),
             Some(parts) => Operation::Txn(reserved::all(parts)),
         };
 
-        let Read { response, revision, reservation } = self.write(author, operation, guards).await?;
+        let command = new_command(author, operation, guards);
+        let Read { response, revision, reservation } = self.write_and_read(command).await?;
         let response = match response {
             Outcome::DeleteRange(response) => response,
             Outcome::Txn(parts) => rearrange(&reservation, || reserved::sum(parts.responses)).await?,
@@ -155,11 +161,11 @@ impl Kv for KvService {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let guards = caller::guards(request.metadata())?;
+        let author = authentication::author(&request)?;
+        let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
         check::txn(&request, self.txn_operations_max).map_err(|refusal| status::refused(&refusal))?;
+
         if txn::is_read_only(&request) && guards.is_empty() {
             let read = self.reader.txn(Some(&self.budget), Some(&author), &request).await;
             let Read { response, revision, reservation } = read.map_err(status::of)?;
@@ -167,17 +173,18 @@ impl Kv for KvService {
         }
 
         self.quota.admit(txn::put_bytes(&request)).await.map_err(status::of)?;
-        let (operation, asked) = match reserved::spare(&request)? {
+        let (operation, original) = match reserved::spare(&request)? {
             None => (request, None),
-            Some(spared) => (spared, Some(request)),
+            Some(rewritten) => (rewritten, Some(request)),
         };
 
-        let Read { response, revision, reservation } =
-            self.write(author, Operation::Txn(operation), guards).await?;
+        let command = new_command(author, Operation::Txn(operation), guards);
+        let Read { response, revision, reservation } = self.write_and_read(command).await?;
         let Outcome::Txn(mut response) = response else { return Err(mismatched(&response)) };
-        if let Some(asked) = asked {
+
+        if let Some(original) = original {
             let restore = move || {
-                reserved::restore_response(&asked, &mut response);
+                reserved::restore_response(&original, &mut response);
                 response
             };
             response = rearrange(&reservation, restore).await?;
@@ -189,12 +196,15 @@ impl Kv for KvService {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let request = request.into_inner();
         let revision = Revision(request.revision);
         let physical = request.physical;
-        let written = self.write(author, Operation::Compact(request), Vec::new()).await?;
+
+        let command = new_command(author, Operation::Compact(request), Vec::new());
+        self.permits.proposal(&command).await.map_err(status::of)?;
+        let written = self.writer.write(command).await.map_err(status::of)?;
+
         if physical {
             self.sweeper.swept(revision).await.map_err(status::of)?;
         }
@@ -210,10 +220,10 @@ impl Kv for KvService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let request = request.into_inner();
         check::range(&request).map_err(|refusal| status::refused(&refusal))?;
+
         let sorted = match request.sort_order() {
             SortOrder::None => false,
             SortOrder::Ascend => request.sort_target() != SortTarget::Key,
@@ -228,8 +238,8 @@ impl Kv for KvService {
             return Err(Status::new(Code::Unimplemented, text));
         }
 
-        let Read { response: whole, reservation, .. } = self.read(&author, &request).await?;
-        Ok(reply::split(whole, chunks, reservation))
+        let Read { response, reservation, .. } = self.read(&author, &request).await?;
+        Ok(reply::split(response, chunks, reservation))
     }
 }
 
@@ -238,20 +248,22 @@ impl Kv for KvService {
 const FIRST_CHUNK_KEYS: usize = 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
-fn chunks(mut whole: RangeResponse) -> Vec<RangeStreamResponse> {
-    let kvs = std::mem::take(&mut whole.kvs);
+fn chunks(mut response: RangeResponse) -> Vec<RangeStreamResponse> {
+    let kvs = std::mem::take(&mut response.kvs);
     let mut chunks = Vec::new();
     let mut chunk = Vec::new();
     let mut bytes = 0;
+
     for kv in kvs {
-        let full = if chunks.is_empty() { chunk.len() >= FIRST_CHUNK_KEYS } else { bytes >= CHUNK_BYTES };
-        if full {
+        let is_full = if chunks.is_empty() { chunk.len() >= FIRST_CHUNK_KEYS } else { bytes >= CHUNK_BYTES };
+        if is_full {
             chunks.push(RangeResponse { kvs: std::mem::take(&mut chunk), ..RangeResponse::default() });
             bytes = 0;
         }
         bytes += kv.key.len() + kv.value.len();
         chunk.push(kv);
     }
-    chunks.push(RangeResponse { kvs: chunk, ..whole });
+
+    chunks.push(RangeResponse { kvs: chunk, ..response });
     chunks.into_iter().map(|chunk| RangeStreamResponse { range_response: Some(chunk) }).collect()
 }

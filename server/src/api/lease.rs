@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::header::Headers;
-use super::{caller, identity, reply, status};
+use super::{admission, authentication, reply, status, streams};
 use crate::budget::Budget;
 use crate::node::{Error, Leases, Permits, Quota, Renewed, View};
 
@@ -37,10 +37,10 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LeaseGrantRequest { ttl, id } = request.into_inner();
         self.quota.admit(LEASE_BYTES).await.map_err(status::of)?;
+
         let (id, ttl, revision) = self.leases.grant(Some(author), id, ttl).await.map_err(status::of)?;
         let header = Some(self.headers.at(revision));
         Ok(Response::new(LeaseGrantResponse { header, id: id.0, ttl, error: String::new() }))
@@ -50,15 +50,15 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let id = LeaseId(request.into_inner().id);
         self.asker(author.clone()).check(&[id]).await.map_err(status::of)?;
+
         let revision = self.leases.revoke(Some(author), id).await.map_err(status::of)?;
         Ok(Response::new(LeaseRevokeResponse { header: Some(self.headers.at(revision)) }))
     }
 
-    type LeaseKeepAliveStream = caller::Answers<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = streams::Answers<LeaseKeepAliveResponse>;
 
     /// Renews leases. All requests that have arrived when a proof of leadership begins share it.
     /// Responses keep the order of the requests, except that a lease that has to wait does not
@@ -67,39 +67,40 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
-        let renewing = Renewing {
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
+
+        let state = Renewing {
             questions: Some(request.into_inner().ready_chunks(RENEWALS_AT_ONCE)),
             slow: FuturesUnordered::new(),
             asker: self.asker(author),
         };
-        let answers = stream::unfold(renewing, |mut renewing| async move {
-            let answers = renewing.next().await?;
-            Some((stream::iter(answers), renewing))
+        let responses = stream::unfold(state, |mut state| async move {
+            let responses = state.next().await?;
+            Some((stream::iter(responses), state))
         });
-        let answers = caller::until_stopped(&self.stopping, status::stopped(), answers.flatten());
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, answers)))
+
+        let responses = streams::until_stopped(&self.stopping, status::stopped(), responses.flatten());
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
     }
 
     async fn lease_time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let left = self.leases.time_to_live(Some(&author), LeaseId(id), keys).await;
-        let (left, revision) = left.map_err(status::of)?;
+        let lease = self.leases.time_to_live(Some(&author), LeaseId(id), keys).await;
+        let (lease, revision) = lease.map_err(status::of)?;
+
         let header = Some(self.headers.at(revision));
-        let response = match left {
-            Some(left) => LeaseTimeToLiveResponse {
+        let response = match lease {
+            Some(lease) => LeaseTimeToLiveResponse {
                 header,
                 id,
-                ttl: left.remaining_s,
-                granted_ttl: left.granted_s,
-                keys: left.keys,
+                ttl: lease.remaining_s,
+                granted_ttl: lease.granted_s,
+                keys: lease.keys,
             },
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
         };
@@ -110,9 +111,9 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let (ids, revision) = self.leases.list(Some(&author)).await.map_err(status::of)?;
+
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
         Ok(reply::charged(
             LeaseLeasesResponse { header: Some(self.headers.at(revision)), leases },
@@ -151,40 +152,44 @@ impl Renewing {
             if self.questions.is_none() && self.slow.is_empty() {
                 return None;
             }
-            let full = self.slow.len() >= SLOW_AT_ONCE;
-            let asked = async {
+
+            let is_full = self.slow.len() >= SLOW_AT_ONCE;
+            let next_batch = async {
                 match &mut self.questions {
-                    Some(questions) if !full => questions.next().await,
+                    Some(requests) if !is_full => requests.next().await,
                     _ => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
-                Some(answers) = self.slow.next() => return Some(answers),
-                asked = asked => match asked {
-                    Some(asked) => return Some(self.answer(asked).await),
+                Some(responses) = self.slow.next() => return Some(responses),
+                batch = next_batch => match batch {
+                    Some(batch) => return Some(self.answer(batch).await),
                     None => self.questions = None,
                 },
             }
         }
     }
 
-    async fn answer(&mut self, asked: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Answers {
+    async fn answer(&mut self, batch: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Answers {
         // Like etcd, the header shows the revision before the renewal.
         let header = self.asker.headers.at(self.asker.view.machine().revision());
-        let mut broken = None;
-        let mut ids = Vec::with_capacity(asked.len());
-        for request in asked {
+
+        let mut stream_error = None;
+        let mut ids = Vec::with_capacity(batch.len());
+        for request in batch {
             match request {
                 Ok(request) => ids.push(LeaseId(request.id)),
-                Err(status) => broken = Some(status),
+                Err(status) => stream_error = Some(status),
             }
         }
+
         match self.asker.check(&ids).await {
             Ok(()) => {}
             Err(error @ Error::Refused(_)) => return vec![Err(status::of(error))],
             Err(error) => return vec![Err(status::of_renewal(error))],
         }
+
         let Renewed { known, slow } = match self.asker.leases.renew(&ids).await {
             Ok(renewed) => renewed,
             Err(error) => return vec![Err(status::of_renewal(error))],
@@ -192,9 +197,11 @@ impl Renewing {
         if !slow.is_empty() {
             self.slow.push(Box::pin(self.asker.clone().answer_slowly(header, slow)));
         }
-        let mut answers: Answers = known.into_iter().map(|(id, ttl)| Ok(answer(header, id, ttl))).collect();
-        answers.extend(broken.map(Err));
-        answers
+
+        let mut responses: Answers =
+            known.into_iter().map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect();
+        responses.extend(stream_error.map(Err));
+        responses
     }
 }
 
@@ -218,12 +225,14 @@ impl Asker {
 
     async fn answer_slowly(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Answers {
         match self.leases.renew_patiently(&ids).await {
-            Ok(ttls) => ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(answer(header, id, ttl))).collect(),
+            Ok(ttls) => {
+                ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect()
+            }
             Err(error) => vec![Err(status::of_renewal(error))],
         }
     }
 }
 
-fn answer(header: ResponseHeader, id: LeaseId, ttl: i64) -> LeaseKeepAliveResponse {
+fn keep_alive_response(header: ResponseHeader, id: LeaseId, ttl: i64) -> LeaseKeepAliveResponse {
     LeaseKeepAliveResponse { header: Some(header), id: id.0, ttl }
 }

@@ -19,11 +19,12 @@ use tenure_recipes::lock::{self, LockRequest, Owner, Waited};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
+use super::authorization::claims::{self, LOCK};
 use super::header::Headers;
-use super::{caller, claims, identity, reason, reply};
+use super::streams::Answers;
+use super::{authentication, reason, reply};
 use crate::budget::Budget;
 use crate::node::LocalStore;
-use claims::LOCK;
 use pending::{Outcome, PendingAcquire};
 
 pub struct LocksService {
@@ -35,22 +36,22 @@ pub struct LocksService {
 
 #[tonic::async_trait]
 impl Locks for LocksService {
-    type FollowStream = caller::Answers<LockEvent>;
-    type WatchStream = caller::Answers<WatchLocksResponse>;
-    type TokenFloorStream = caller::Answers<LockTokenFloorResponse>;
+    type FollowStream = Answers<LockEvent>;
+    type WatchStream = Answers<WatchLocksResponse>;
+    type TokenFloorStream = Answers<LockTokenFloorResponse>;
 
     async fn acquire(
         &self,
         request: Request<AcquireLockRequest>,
     ) -> Result<Response<AcquireLockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let request = request.into_inner();
-        let order: Vec<String> = request.locks.iter().map(|spec| spec.name.clone()).collect();
-        let claims = claims::to_write_all(LOCK, order.iter().map(String::as_str));
+
+        let names: Vec<String> = request.locks.iter().map(|spec| spec.name.clone()).collect();
+        let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
         let claims = claims::with_session(claims, request.session_id);
-        let here = claims::on_behalf(&self.here, &author, claims.clone()).await?;
+        let store = claims::on_behalf(&self.here, &author, claims.clone()).await?;
         self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
 
         let wait = wait(request.wait_ms)?;
@@ -64,26 +65,26 @@ impl Locks for LocksService {
             acquisition_id: request.acquisition_id,
             notify: request.notify,
         };
-        let mut pending = PendingAcquire::new(&here, request, wait != Some(Duration::ZERO), keep_place);
+        let mut pending = PendingAcquire::new(&store, request, wait != Some(Duration::ZERO), keep_place);
         let acquire = async { pending.acquire(wait).await.map_err(reason::of) };
         let outcome = claims::while_permitted(&self.here, &author, &claims, acquire).await;
 
-        // A caller that has lost its permission loses its place too.
+        // A caller that has lost its permission loses its queue position too.
         let outcome = outcome.inspect_err(|_| pending.keep_place = false)?;
-        Ok(Response::new(self.respond(&order, outcome, pending).await?))
+        Ok(Response::new(self.respond(&names, outcome, pending).await?))
     }
 
     async fn follow(
         &self,
         request: Request<FollowLockRequest>,
     ) -> Result<Response<Self::FollowStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let FollowLockRequest { name, session_id, owner_id } = request.into_inner();
         let claims = claims::to_read(LOCK, &name);
         let owner = Owner { session: session_id, id: owner_id };
-        let following = lock::follow(&self.here, &self.root, &name, &owner).map_err(reason::of)?;
-        let events = streams::follow(self.headers.clone(), self.here.clone(), name, following);
+
+        let progress = lock::follow(&self.here, &self.root, &name, &owner).map_err(reason::of)?;
+        let events = streams::follow(self.headers.clone(), self.here.clone(), name, progress);
         Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, events)))
     }
 
@@ -91,15 +92,16 @@ impl Locks for LocksService {
         &self,
         request: Request<ReleaseLockRequest>,
     ) -> Result<Response<ReleaseLockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request.into_inner();
         let owner = self.owner(&name, token, session_id, owner_id).await?;
-        let here = self.of_owner(&author, &name, owner.as_ref()).await?;
+        let store = self.of_owner(&author, &name, owner.as_ref()).await?;
+
         let unix_ms = self.here.unix_ms();
         let released =
-            lock::release_tracked(&*here, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
+            lock::release_tracked(&*store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
                 .await;
+
         let (outcome, header) = match released.map_err(reason::of)? {
             Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
             None => (ReleaseOutcome::NotCurrent, self.header()),
@@ -108,14 +110,15 @@ impl Locks for LocksService {
     }
 
     async fn leave(&self, request: Request<LeaveLockRequest>) -> Result<Response<LeaveLockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LeaveLockRequest { names, session_id, owner_id } = request.into_inner();
         let owner = Owner { session: session_id, id: owner_id };
+
         let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
         let claims = claims::with_session(claims, session_id);
-        let here = claims::on_behalf(&self.here, &author, claims).await?;
-        let left = lock::leave(&*here, &self.root, &names, &owner, self.here.unix_ms()).await;
+        let store = claims::on_behalf(&self.here, &author, claims).await?;
+
+        let left = lock::leave(&*store, &self.root, &names, &owner, self.here.unix_ms()).await;
         Ok(Response::new(LeaveLockResponse { left: left.map_err(reason::of)?, header: self.header() }))
     }
 
@@ -123,20 +126,22 @@ impl Locks for LocksService {
         &self,
         request: Request<ConvertLockRequest>,
     ) -> Result<Response<ConvertLockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let ConvertLockRequest { name, token, mode, session_id, owner_id } = request.into_inner();
         let mode =
-            LockMode::try_from(mode).map_err(|_| reason::invalid(format!("{mode} is no mode of a lock")))?;
+            LockMode::try_from(mode).map_err(|_| reason::invalid(format!("invalid lock mode {mode}")))?;
+
         let owner = self.owner(&name, token, session_id, owner_id).await?;
-        let here = self.of_owner(&author, &name, owner.as_ref()).await?;
+        let store = self.of_owner(&author, &name, owner.as_ref()).await?;
+
         let unix_ms = self.here.unix_ms();
-        let converted = lock::convert(&*here, &self.root, &name, token, mode, owner.as_ref(), unix_ms).await;
+        let converted = lock::convert(&*store, &self.root, &name, token, mode, owner.as_ref(), unix_ms).await;
         let (outcome, grant, revision) = match converted.map_err(reason::of)? {
             lock::Converted::Granted { grant, revision } => (ConvertOutcome::Granted, Some(grant), revision),
             lock::Converted::Busy { grant, revision } => (ConvertOutcome::Busy, Some(grant), revision),
             lock::Converted::NotCurrent { revision } => (ConvertOutcome::NotCurrent, None, revision),
         };
+
         Ok(Response::new(ConvertLockResponse {
             header: self.header_at(revision),
             outcome: outcome.into(),
@@ -148,11 +153,12 @@ impl Locks for LocksService {
         &self,
         request: Request<InspectLockRequest>,
     ) -> Result<Response<InspectLockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let InspectLockRequest { name, limit } = request.into_inner();
+
         let inspect = async { lock::inspect(&self.here, &self.root, &name, limit).await.map_err(reason::of) };
         let inspected = claims::reading(&self.here, &author, &claims::to_read(LOCK, &name), inspect).await?;
+
         let lock::Inspected { lock, holders, waiters, policy, revision } = inspected;
         let header = self.header_at(revision);
         let lock = Some(lock);
@@ -161,9 +167,9 @@ impl Locks for LocksService {
     }
 
     async fn list(&self, request: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let ListLocksRequest { prefix, after, limit } = request.into_inner();
+
         let list = async {
             lock::list(&self.here, &self.root, &prefix, &after, limit).await.map_err(reason::failed)
         };
@@ -176,12 +182,12 @@ impl Locks for LocksService {
         &self,
         request: Request<WatchLocksRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let WatchLocksRequest { name, prefix } = request.into_inner();
-        let watching = lock::watch(&self.here, &self.root, &name, prefix).map_err(reason::of)?;
+        let watch = lock::watch(&self.here, &self.root, &name, prefix).map_err(reason::of)?;
         let claims = if prefix { claims::to_list(LOCK, &name) } else { claims::to_read(LOCK, &name) };
-        let events = streams::watch(self.headers.clone(), watching);
+
+        let events = streams::watch(self.headers.clone(), watch);
         Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, events)))
     }
 
@@ -189,15 +195,16 @@ impl Locks for LocksService {
         &self,
         request: Request<CheckLockTokenRequest>,
     ) -> Result<Response<CheckLockTokenResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let CheckLockTokenRequest { name, token, session_id, owner_id } = request.into_inner();
-        let owner = owner(session_id, owner_id);
+        let owner = explicit_owner(session_id, owner_id);
+
         let check = async {
             lock::check(&self.here, &self.root, &name, token, owner.as_ref()).await.map_err(reason::of)
         };
         let claims = claims::to_read(LOCK, &name);
         let checked = claims::reading(&self.here, &author, &claims, check).await?;
+
         let lock::Checked { current, floor, revision } = checked;
         Ok(Response::new(CheckLockTokenResponse { header: self.header_at(revision), current, floor }))
     }
@@ -206,9 +213,9 @@ impl Locks for LocksService {
         &self,
         request: Request<LockTokenFloorRequest>,
     ) -> Result<Response<Self::TokenFloorStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let name = request.into_inner().name;
+
         let floor = lock::floor(&self.here, &self.root, &name).map_err(reason::of)?;
         let floors = streams::floor(self.headers.clone(), floor);
         let claims = claims::to_read(LOCK, &name);
@@ -219,31 +226,33 @@ impl Locks for LocksService {
         &self,
         request: Request<RequestLockReleaseRequest>,
     ) -> Result<Response<RequestLockReleaseResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let RequestLockReleaseRequest { name, token, reason: why, by, session_id, owner_id } =
+        let author = authentication::author(&request)?;
+        let RequestLockReleaseRequest { name, token, reason, by, session_id, owner_id } =
             request.into_inner();
-        let owner = owner(session_id, owner_id);
-        let here = claims::on_behalf(&self.here, &author, claims::to_write(LOCK, &name)).await?;
-        let word = ReleaseRequested { reason: why, by };
-        let asked = lock::request_release(&*here, &self.root, &name, token, owner.as_ref(), &word).await;
-        let asked = asked.map_err(reason::of)?;
-        Ok(Response::new(RequestLockReleaseResponse { header: self.header(), asked }))
+        let owner = explicit_owner(session_id, owner_id);
+        let store = claims::on_behalf(&self.here, &author, claims::to_write(LOCK, &name)).await?;
+
+        let notice = ReleaseRequested { reason, by };
+        let requested =
+            lock::request_release(&*store, &self.root, &name, token, owner.as_ref(), &notice).await;
+        let requested = requested.map_err(reason::of)?;
+        Ok(Response::new(RequestLockReleaseResponse { header: self.header(), asked: requested }))
     }
 
     async fn r#break(
         &self,
         request: Request<BreakLockRequest>,
     ) -> Result<Response<BreakLockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let BreakLockRequest { name, token, reason: why, by, skip_delay, session_id, owner_id } =
+        let author = authentication::author(&request)?;
+        let BreakLockRequest { name, token, reason, by, skip_delay, session_id, owner_id } =
             request.into_inner();
-        let owner = owner(session_id, owner_id);
-        let here = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
-        tracing::info!(name, token, reason = why, by, "an operator breaks a lock");
-        let broke = lock::BreakRequest { reason: why, by, skip_delay, unix_ms: self.here.unix_ms() };
-        let broken = lock::break_grant(&*here, &self.root, &name, token, owner.as_ref(), &broke).await;
+        let owner = explicit_owner(session_id, owner_id);
+        let store = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
+
+        tracing::info!(name, token, reason, by, "breaking a lock on operator request");
+        let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.here.unix_ms() };
+        let broken =
+            lock::break_grant(&*store, &self.root, &name, token, owner.as_ref(), &break_request).await;
         let broken = broken.map_err(reason::of)?.is_some();
 
         let max_wait_s = lock::revocation_wait_s(&self.here, &self.root, &name, token, owner.as_ref()).await;
@@ -255,13 +264,14 @@ impl Locks for LocksService {
         &self,
         request: Request<LockPolicyRequest>,
     ) -> Result<Response<LockPolicyResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LockPolicyRequest { name, set } = request.into_inner();
+
         if let Some(policy) = &set {
-            let here = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
-            lock::set_policy(&*here, &self.root, &name, policy).await.map_err(reason::of)?;
+            let store = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
+            lock::set_policy(&*store, &self.root, &name, policy).await.map_err(reason::of)?;
         }
+
         let read = async { lock::policy(&self.here, &self.root, &name).await.map_err(reason::of) };
         let claims = claims::to_read(LOCK, &name);
         let (policy, revision) = claims::reading(&self.here, &author, &claims, read).await?;
@@ -270,16 +280,16 @@ impl Locks for LocksService {
 }
 
 impl LocksService {
-    pub fn new(headers: Headers, here: LocalStore, budget: Budget) -> LocksService {
-        LocksService { headers, here, budget, root: Root::server() }
+    pub fn new(headers: Headers, store: LocalStore, budget: Budget) -> LocksService {
+        LocksService { headers, here: store, budget, root: Root::server() }
     }
 
     /// Returns the owner that a call acts for. While authentication is on, it must be known, because
     /// the caller must be allowed to use its session.
     async fn owner(&self, name: &str, token: i64, session: i64, id: String) -> Result<Option<Owner>, Status> {
-        let named = owner(session, id);
-        if named.is_some() || !self.here.permits().is_enabled() {
-            return Ok(named);
+        let explicit = explicit_owner(session, id);
+        if explicit.is_some() || !self.here.permits().is_enabled() {
+            return Ok(explicit);
         }
         lock::holder(&self.here, &self.root, name, token).await.map_err(reason::of)
     }
@@ -296,15 +306,15 @@ impl LocksService {
         claims::on_behalf(&self.here, author, claims).await
     }
 
-    /// Builds the response to an acquisition. `order` has the locks' names as they were requested.
+    /// Builds the response to an acquisition. `names` has the locks' names as they were requested.
     async fn respond(
         &self,
-        order: &[String],
+        names: &[String],
         outcome: Outcome,
         mut pending: PendingAcquire,
     ) -> Result<AcquireLockResponse, Status> {
-        let answer = match outcome {
-            Outcome::Granted { grants, revision } => self.granted(order, grants, revision),
+        let response = match outcome {
+            Outcome::Granted { grants, revision } => self.granted(names, grants, revision),
             Outcome::Busy { obstacle, revision } => {
                 let obstacle = Some(self.summary(&obstacle).await?);
                 let header = self.header_at(revision);
@@ -315,10 +325,11 @@ impl LocksService {
                     ..Default::default()
                 }
             }
-            Outcome::TimedOut { place } if pending.keep_place => {
-                let name = &place.locks[0].name;
-                let ahead =
-                    lock::ahead(&self.here, &self.root, name, &place.number).await.map_err(reason::failed)?;
+            Outcome::TimedOut { place: waiter } if pending.keep_place => {
+                let name = &waiter.locks[0].name;
+                let ahead = lock::ahead(&self.here, &self.root, name, &waiter.number)
+                    .await
+                    .map_err(reason::failed)?;
                 let header = self.header();
                 let obstacle = Some(self.summary(name).await?);
                 AcquireLockResponse {
@@ -329,10 +340,10 @@ impl LocksService {
                     ..Default::default()
                 }
             }
-            Outcome::TimedOut { place } => match pending.give_up().await.map_err(reason::failed)? {
-                Waited::Granted { grants, revision } => self.granted(order, grants, revision),
+            Outcome::TimedOut { place: waiter } => match pending.give_up().await.map_err(reason::failed)? {
+                Waited::Granted { grants, revision } => self.granted(names, grants, revision),
                 Waited::Gone { revision } => {
-                    let obstacle = Some(self.summary(&place.locks[0].name).await?);
+                    let obstacle = Some(self.summary(&waiter.locks[0].name).await?);
                     let header = self.header_at(revision);
                     AcquireLockResponse {
                         header,
@@ -343,11 +354,11 @@ impl LocksService {
                 }
             },
         };
-        Ok(answer)
+        Ok(response)
     }
 
-    fn granted(&self, order: &[String], mut grants: Vec<LockGrant>, revision: i64) -> AcquireLockResponse {
-        grants.sort_by_key(|grant| order.iter().position(|name| *name == grant.name));
+    fn granted(&self, names: &[String], mut grants: Vec<LockGrant>, revision: i64) -> AcquireLockResponse {
+        grants.sort_by_key(|grant| names.iter().position(|name| *name == grant.name));
         let header = self.header_at(revision);
         let outcome = AcquireOutcome::Granted.into();
         AcquireLockResponse { header, outcome, grants, ..Default::default() }
@@ -369,11 +380,11 @@ impl LocksService {
 fn wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
     let wait_ms = wait_ms.map(u64::try_from).transpose();
     let wait_ms =
-        wait_ms.map_err(|_| reason::invalid("wait_ms is less than 0; leave it out to wait without end"))?;
+        wait_ms.map_err(|_| reason::invalid("wait_ms must not be negative; omit it to wait indefinitely"))?;
     Ok(wait_ms.map(Duration::from_millis))
 }
 
 /// Returns the owner that a call names to avoid a search, or `None` if it names none.
-fn owner(session: i64, id: String) -> Option<Owner> {
+fn explicit_owner(session: i64, id: String) -> Option<Owner> {
     (session != 0 && !id.is_empty()).then_some(Owner { session, id })
 }

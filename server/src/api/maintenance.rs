@@ -18,16 +18,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, identity, status};
+use super::{authentication, status};
 use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::node::{DatabaseSize, Error, Members, Permits, Quota, Sweeper, View, Writer, hash};
 use crate::raft::Consensus;
 use crate::simulation;
 
-/// Maximum number of snapshot pieces that are buffered for a slow receiver.
+/// Maximum number of snapshot chunks that are buffered for a slow receiver.
 const SNAPSHOT_PIECES: usize = 8;
-/// Time after which a snapshot whose client reads nothing is aborted, so that others get its turn.
+/// Time after which a snapshot whose client reads nothing is aborted, to release its permit.
 const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(120);
 
 pub struct MaintenanceService {
@@ -47,43 +47,45 @@ pub struct MaintenanceService {
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let request = request.into_inner();
+
         if request.action() == AlarmAction::Get {
             let machine = self.view.machine();
             let access = machine.access(Some(&author));
             access.and_then(|access| access.any_user()).map_err(status::denied)?;
+
             let alarms = machine.alarms().list(request.member_id, request.alarm());
             return Ok(Response::new(AlarmResponse {
                 header: Some(self.headers.at(machine.revision())),
                 alarms,
             }));
         }
+
         let operation = Some(Operation::Alarm(request));
         let command = Command { author: Some(author), operation, ..Command::default() };
         self.permits.proposal(&command).await.map_err(status::of)?;
         let written = self.writer.write(command).await.map_err(status::of)?;
+
         let header = Some(self.headers.at(written.revision));
         match written.response {
             Outcome::Alarm(alarms) => Ok(Response::new(AlarmResponse { header, alarms })),
-            other => {
-                Err(Status::internal(format!("tenure: the cluster answered another question: {other:?}")))
-            }
+            other => Err(Status::internal(format!("tenure: unexpected response type: {other:?}"))),
         }
     }
 
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        caller::admit_to_learner(request.metadata(), &self.headers)?;
+    async fn status(&self, _request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let progress = self.consensus.progress();
         let leadership = self.headers.leadership();
         let machine = self.view.machine();
         let size = DatabaseSize::of(&machine);
+
         let alarms = machine.alarms().list(0, AlarmType::None);
         let mut errors: Vec<String> = alarms.iter().map(alarm_text).collect();
         if leadership.lost {
             errors.push("etcdserver: no leader".into());
         }
+
         Ok(Response::new(StatusResponse {
             header: Some(self.headers.at(machine.revision())),
             version: ETCD_COMPATIBILITY_VERSION.into(),
@@ -108,31 +110,29 @@ impl Maintenance for MaintenanceService {
     /// are not interrupted.
     async fn defragment(
         &self,
-        request: Request<DefragmentRequest>,
+        _request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let begun = self.view.store().compact_disk();
-        begun.map_err(|error| {
+        let started = self.view.store().compact_disk();
+        started.map_err(|error| {
             Status::internal(format!("tenure: the store could not be compacted: {error}"))
         })?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let _turn = self.whole_reads.acquire().await;
+    async fn hash(&self, _request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+        let _permit = self.whole_reads.acquire().await;
         let hash = hash::history(self.view.clone(), Revision(0)).await.map_err(status::of)?;
         Ok(Response::new(HashResponse { header: Some(self.headers.at(hash.current)), hash: hash.hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         let revision = Revision(request.into_inner().revision.max(0));
-        let _turn = self.whole_reads.acquire().await;
+        let _permit = self.whole_reads.acquire().await;
         let hash = match self.sweeper.hash(revision).await.map_err(status::of)? {
             Some(hash) => hash,
             None => hash::history(self.view.clone(), revision).await.map_err(status::of)?,
         };
+
         Ok(Response::new(HashKvResponse {
             header: Some(self.headers.at(hash.current)),
             hash: hash.hash,
@@ -146,31 +146,34 @@ impl Maintenance for MaintenanceService {
 
     async fn snapshot(
         &self,
-        request: Request<SnapshotRequest>,
+        _request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        caller::admit_to_learner(request.metadata(), &self.headers)?;
-        let turn = self.whole_reads.clone().acquire_owned().await;
+        let permit = self.whole_reads.clone().acquire_owned().await;
         let store = self.view.store().clone();
         store.settled().await.map_err(|fatal| status::of(fatal.into()))?;
         let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
         let snapshot = snapshot.map_err(|fatal| status::of(fatal.into()))?;
         let total = self.view.machine().index().record_bytes();
         let head = self.backup_head(&snapshot).map_err(status::of)?;
-        let (pieces, received) = mpsc::channel(SNAPSHOT_PIECES);
+
+        let (sender, receiver) = mpsc::channel(SNAPSHOT_PIECES);
         let write = move || {
-            let _turn = turn;
-            let send = |piece| pieces.blocking_send(Ok(piece)).is_ok();
+            let _permit = permit;
+            let send = |chunk| sender.blocking_send(Ok(chunk)).is_ok();
             if let Err(fatal) = tenure_disk::backup::write(&snapshot, &head, send) {
                 // An error means that the receiver is gone.
-                let _ = pieces.blocking_send(Err(status::of(fatal.into())));
+                let _ = sender.blocking_send(Err(status::of(fatal.into())));
             }
         };
         tenure_disk::background::start("snapshot-save", write).map_err(|error| {
-            Status::unavailable(format!("tenure: no thread for a backup: {error}; raise the limit of tasks"))
+            Status::unavailable(format!(
+                "tenure: cannot start the backup thread: {error}; raise the process's task limit"
+            ))
         })?;
+
         let mut sent = 0u64;
-        let stream = until_stalled(received).map(move |piece| {
-            piece.map(|blob: bytes::Bytes| {
+        let stream = until_stalled(receiver).map(move |chunk| {
+            chunk.map(|blob: bytes::Bytes| {
                 sent += blob.len() as u64;
                 let version = ETCD_COMPATIBILITY_VERSION.into();
                 SnapshotResponse { header: None, remaining_bytes: total.saturating_sub(sent), blob, version }
@@ -183,17 +186,15 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.members.transfer_leadership(request.into_inner().target_id).await.map_err(status::of)?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
     async fn downgrade(
         &self,
-        request: Request<DowngradeRequest>,
+        _request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let text = "tenure: there is no older storage format to go back to; to return to another version, restore a backup";
+        let text = "tenure: downgrade is not supported; to return to an earlier version, restore a backup";
         Err(Status::new(Code::Unimplemented, text))
     }
 }
@@ -204,7 +205,8 @@ impl MaintenanceService {
     fn backup_head(&self, snapshot: &Snapshot) -> Result<Vec<u8>, Error> {
         let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
         let applied =
-            applied.map_err(|error| Fatal(format!("the store's applied index does not decode: {error}")))?;
+            applied.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
+
         let member = self.headers.member_id();
         let machine = self.view.machine();
         let head = BackupHead {
@@ -219,15 +221,15 @@ impl MaintenanceService {
     }
 }
 
-/// Passes pieces on. If the client stops reading, it closes `pieces` and ends with an error.
+/// Forwards chunks. If the client stops reading, it closes `chunks` and ends with an error.
 fn until_stalled<T: Send + 'static>(
-    mut pieces: mpsc::Receiver<Result<T, Status>>,
+    mut chunks: mpsc::Receiver<Result<T, Status>>,
 ) -> impl Stream<Item = Result<T, Status>> {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        while let Some(piece) = pieces.recv().await {
-            if sender.send_timeout(piece, SNAPSHOT_STALL_MAX).await.is_err() {
-                drop(pieces);
+        while let Some(chunk) = chunks.recv().await {
+            if sender.send_timeout(chunk, SNAPSHOT_STALL_MAX).await.is_err() {
+                drop(chunks);
                 let text = format!("tenure: the snapshot was not read for {SNAPSHOT_STALL_MAX:?}; retry");
                 // An error means that the client is gone.
                 let _ = sender.send(Err(Status::aborted(text))).await;
@@ -235,6 +237,7 @@ fn until_stalled<T: Send + 'static>(
             }
         }
     });
+
     ReceiverStream::new(receiver)
 }
 
@@ -252,12 +255,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn unread_snapshot_releases_its_writer_and_ends_with_an_error() {
-        let (writer, pieces) = mpsc::channel(1);
-        let stream = until_stalled(pieces);
+    async fn unread_snapshot_fails_and_releases_its_writer() {
+        let (writer, chunks) = mpsc::channel(1);
+        let stream = until_stalled(chunks);
         while writer.send(Ok(())).await.is_ok() {}
 
-        let received: Vec<_> = stream.map(|piece| piece.map_err(|status| status.code())).collect().await;
+        let received: Vec<_> = stream.map(|chunk| chunk.map_err(|status| status.code())).collect().await;
         assert_eq!(received, [Ok(()), Err(Code::Aborted)]);
     }
 }

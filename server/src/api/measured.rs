@@ -51,21 +51,21 @@ where
     type Error = Infallible;
     type Future = Answering<S::Future>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Answering<S::Future> {
         let Some(method) = self.grpc.method(request.uri().path()) else {
             return Answering { answer: self.service.call(request), call: None };
         };
+
         let call = Some(Call::begin(method));
-        let request = match method.kind.asks_many {
-            true => {
-                let method = method.clone();
-                request.map(|body| Body::new(Watched::new(body, Direction::In(method))))
-            }
-            false => request,
+        let request = if method.kind.asks_many {
+            let method = method.clone();
+            request.map(|body| Body::new(Watched::new(body, Direction::In(method))))
+        } else {
+            request
         };
         Answering { answer: self.service.call(request), call }
     }
@@ -84,9 +84,10 @@ where
 {
     type Output = F::Output;
 
-    fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<F::Output> {
-        let Ok(response) = ready!(Pin::new(&mut self.answer).poll(task));
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let Ok(response) = ready!(Pin::new(&mut self.answer).poll(context));
         let Some(call) = self.call.take() else { return Poll::Ready(Ok(response)) };
+
         // A response without messages has its status in the headers.
         if let Some(code) = code(response.headers()) {
             call.end(code as i32);
@@ -96,6 +97,7 @@ where
             call.end(Code::Ok as i32);
             return Poll::Ready(Ok(response));
         }
+
         Poll::Ready(Ok(response.map(|body| Body::new(Watched::new(body, Direction::Out(Some(call)))))))
     }
 }
@@ -118,8 +120,8 @@ enum Direction {
 }
 
 impl Watched {
-    fn new(body: Body, way: Direction) -> Watched {
-        Watched { body, frames: Frames::default(), way }
+    fn new(body: Body, direction: Direction) -> Watched {
+        Watched { body, frames: Frames::default(), way: direction }
     }
 
     fn record(&mut self, frame: &Frame<Bytes>) {
@@ -150,9 +152,9 @@ impl http_body::Body for Watched {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         match &frame {
             Some(Ok(frame)) => self.record(frame),
             Some(Err(status)) => self.end(status.code()),
@@ -176,7 +178,7 @@ impl http_body::Body for Watched {
 struct Frames {
     /// Number of bytes of the current message that have not arrived.
     missing: usize,
-    /// Number of bytes read of the current message's head, and the length decoded from them.
+    /// Number of bytes read of the current message's prefix, and the length decoded from them.
     head: usize,
     length: usize,
 }
@@ -184,16 +186,18 @@ struct Frames {
 impl Frames {
     const HEAD: usize = 5;
 
-    /// Returns the number of messages that start in this piece. A message counts when its head is
+    /// Returns the number of messages that start in this chunk. A message counts when its prefix is
     /// complete.
-    fn count(&mut self, mut piece: &[u8]) -> u64 {
+    fn count(&mut self, mut chunk: &[u8]) -> u64 {
         let mut messages = 0;
         loop {
-            let passed = self.missing.min(piece.len());
-            self.missing -= passed;
-            piece = &piece[passed..];
-            let Some((byte, rest)) = piece.split_first() else { return messages };
-            piece = rest;
+            let skipped = self.missing.min(chunk.len());
+            self.missing -= skipped;
+            chunk = &chunk[skipped..];
+
+            // Read one byte of the prefix. The first is the compression flag.
+            let Some((byte, rest)) = chunk.split_first() else { return messages };
+            chunk = rest;
             self.length = if self.head == 0 { 0 } else { self.length << 8 | usize::from(*byte) };
             self.head += 1;
             if self.head == Frames::HEAD {
@@ -210,17 +214,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_counted_however_they_are_cut() {
+    fn message_count_is_independent_of_chunk_size() {
         let mut stream = Vec::new();
         for length in [0_u32, 1, 300, 0, 70_000] {
             stream.push(0);
             stream.extend(length.to_be_bytes());
             stream.extend(vec![9; length as usize]);
         }
+
         for size in [1, 2, 3, 5, 7, 1_000, stream.len()] {
-            let mut frames = Frames::default();
-            let count: u64 = stream.chunks(size).map(|piece| frames.count(piece)).sum();
-            assert_eq!(count, 5, "in pieces of {size}");
+            let mut counter = Frames::default();
+            let count: u64 = stream.chunks(size).map(|chunk| counter.count(chunk)).sum();
+            assert_eq!(count, 5, "in chunks of {size}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Handles large messages where the gRPC library cannot. Replaces its refusal of a too large request
+//! Handles large messages where tonic cannot. Replaces its refusal of a too large request
 //! by etcd's, because clients compare code and text, and inserts the body of a large response.
 
 use std::future::Future;
@@ -40,8 +40,8 @@ where
     type Error = S::Error;
     type Future = Answer<S::Future>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.service.poll_ready(task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.service.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Answer<S::Future> {
@@ -61,8 +61,8 @@ where
 {
     type Output = F::Output;
 
-    fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<F::Output> {
-        let mut response = ready!(Pin::new(&mut self.answer).poll(task))?;
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let mut response = ready!(Pin::new(&mut self.answer).poll(context))?;
         super::reply::substitute(&mut response);
 
         let Some(bytes) = too_large(response.headers()) else { return Poll::Ready(Ok(response)) };
@@ -71,15 +71,16 @@ where
     }
 }
 
-/// Returns the message's size if the library refused it as too large. It reports `OutOfRange` with
+/// Returns the message's size if tonic refused it as too large. It reports `OutOfRange` with
 /// its own text, percent-encoded in the header.
 fn too_large(headers: &HeaderMap) -> Option<u64> {
     if headers.get(Status::GRPC_STATUS)? != "11" {
         return None;
     }
+
     let text = headers.get(Status::GRPC_MESSAGE)?.to_str().ok()?;
-    let (_, behind) = text.split_once("message%20length%20too%20large:%20found%20")?;
-    behind.split_once('%')?.0.parse().ok()
+    let (_, rest) = text.split_once("message%20length%20too%20large:%20found%20")?;
+    rest.split_once('%')?.0.parse().ok()
 }
 
 #[cfg(test)]
@@ -87,11 +88,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_librarys_words_for_too_large_a_message_are_known() {
+    fn tonic_message_size_error_is_recognized() {
         let status = Status::out_of_range(
             "Error, decoded message length too large: found 5000000 bytes, the limit is: 2097152 bytes",
         );
         let response: Response<Body> = status.into_http();
+
         assert_eq!(too_large(response.headers()), Some(5_000_000));
         assert_eq!(too_large(Status::out_of_range("another").into_http::<Body>().headers()), None);
     }

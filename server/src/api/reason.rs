@@ -29,11 +29,11 @@ pub fn failed(failure: Failure) -> Status {
         // The call may have taken effect. Repeating it returns the outcome.
         Failure::Unknown(_) => unavailable("OUTCOME_UNKNOWN", text),
         Failure::Compacted { at } => {
-            let facts = HashMap::from([("compact_revision".to_owned(), at.to_string())]);
-            because(Code::OutOfRange, "COMPACTED", text, facts)
+            let metadata = HashMap::from([("compact_revision".to_owned(), at.to_string())]);
+            because(Code::OutOfRange, "COMPACTED", text, metadata)
         }
         Failure::LeaseUnknown => {
-            let text = "the session is over, and with it all that it held; open a new one";
+            let text = "the session has ended and everything it held was released; open a new session";
             because(Code::NotFound, Reason::SessionGone.name(), text, HashMap::new())
         }
         Failure::LeaseExists => because(Code::AlreadyExists, "LEASE_EXISTS", text, HashMap::new()),
@@ -61,8 +61,9 @@ pub fn refused(refusal: Refusal) -> Status {
         | Reason::Invalid => Code::InvalidArgument,
         Reason::QueueFull | Reason::Quota => Code::ResourceExhausted,
     };
-    let facts = refusal.details.into_iter().map(|(name, value)| (name.to_owned(), value));
-    because(code, refusal.reason.name(), refusal.text, facts.collect())
+
+    let metadata = refusal.details.into_iter().map(|(name, value)| (name.to_owned(), value));
+    because(code, refusal.reason.name(), refusal.text, metadata.collect())
 }
 
 /// Returns the status that ends a stream when this member stops.
@@ -72,8 +73,7 @@ pub fn stopping() -> Status {
 
 /// Returns the status of a write whose guard does not hold.
 pub fn stale_guard() -> Status {
-    let text =
-        "tenure: the guard does not hold: the grant it speaks of has ended; acquire again before writing";
+    let text = "tenure: the guard does not hold because its grant has ended; acquire again before writing";
     because(Code::FailedPrecondition, Reason::StaleToken.name(), text, HashMap::new())
 }
 
@@ -103,8 +103,8 @@ fn unavailable(reason: &str, text: String) -> Status {
     Status::with_error_details(Code::Unavailable, text, details)
 }
 
-fn because(code: Code, reason: &str, text: impl Into<String>, facts: HashMap<String, String>) -> Status {
-    let details = ErrorDetails::with_error_info(reason, DOMAIN, facts);
+fn because(code: Code, reason: &str, text: impl Into<String>, metadata: HashMap<String, String>) -> Status {
+    let details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
     Status::with_error_details(code, text, details)
 }
 
@@ -124,17 +124,18 @@ mod tests {
     }
 
     #[test]
-    fn trouble_of_the_cluster_is_unavailable_and_says_why() {
+    fn cluster_failure_is_unavailable_with_a_reason() {
         let outage = Outage::from(Cause::Stopping);
         let stopping = failed(Failure::Unavailable(outage.clone()));
         assert_eq!(told(&stopping), (Code::Unavailable, "SHUTTING_DOWN".into(), true));
         assert_eq!(stopping.message(), outage.to_string());
+
         let unknown = failed(Failure::Unknown(outage));
         assert_eq!(told(&unknown), (Code::Unavailable, "OUTCOME_UNKNOWN".into(), true));
     }
 
     #[test]
-    fn a_refusal_carries_its_reason_and_its_facts() {
+    fn refusal_carries_reason_and_metadata() {
         let status = of(Refusal::stale_token("jobs/nightly", 812).into());
         assert_eq!(told(&status), (Code::FailedPrecondition, "STALE_TOKEN".into(), false));
         let details = status.get_error_details();

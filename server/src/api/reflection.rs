@@ -6,13 +6,13 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use prost::Message;
 use prost_reflect::prost_types::FileDescriptorProto;
-pub use tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME as CURRENT;
-pub use tonic_reflection::pb::v1alpha::server_reflection_server::SERVICE_NAME as FORMER;
+pub use tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME as V1_NAME;
+pub use tonic_reflection::pb::v1alpha::server_reflection_server::SERVICE_NAME as V1ALPHA_NAME;
 use tonic_reflection::server::{Builder, v1, v1alpha};
 
 /// Prefix of the packages that clients do not see.
 const PRIVATE: &str = "tenure.internal";
-const SOUND: &str = "we made these descriptors";
+const SOUND: &str = "embedded descriptors are valid";
 
 /// A descriptor set whose files stay encoded, because decoding them would drop the HTTP rules.
 #[derive(Clone, PartialEq, Message)]

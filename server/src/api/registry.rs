@@ -17,15 +17,17 @@ use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::authorization::claims::{self, SERVICE};
 use super::header::Headers;
-use super::{caller, claims, identity, reason, reply, status};
+use super::reason::of as to_status;
+use super::streams::{self, Answers};
+use super::{admission, authentication, reason, reply, status};
 use crate::budget::Budget;
 use crate::checks::{CheckResults, LATEST_MAX};
 use crate::node::{LocalStore, registry};
 use crate::offload;
-use claims::SERVICE;
 
-/// Maximum time between two messages to a follower.
+/// Maximum time between two messages of a `Watch` stream.
 const BOOKMARK: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -38,19 +40,18 @@ pub struct RegistryService {
     stopping: watch::Receiver<bool>,
 }
 
-/// Calls the recipe with the claims that a function derives from the request, and replaces the
-/// response's header with this member's.
-macro_rules! ask {
-    ($service:ident, $request:ident, $verb:ident, $claims:expr) => {{
-        caller::admit($request.metadata(), &$service.headers)?;
-        let author = identity::author(&$request)?;
-        let claims = $claims($request.get_ref());
-        let registry = $service.on_behalf(&author, claims.clone()).await?;
-        let mut answer = registry.$verb($request.into_inner()).await.map_err(reason::of)?;
+/// Calls a method of the recipe with the given claims, and replaces the response's header with this
+/// member's.
+macro_rules! call_recipe {
+    ($service:ident, $method:ident, $request:ident, $claims:ident) => {{
+        let author = authentication::author(&$request)?;
+        let registry = $service.on_behalf(&author, $claims.clone()).await?;
+        let mut response = registry.$method($request.into_inner()).await.map_err(to_status)?;
+
         // This member may have been behind when the permission was checked.
-        $service.here.permits().claims(&author, &claims).await.map_err(status::of)?;
-        answer.header = $service.header(answer.header);
-        Ok(Response::new(answer))
+        $service.authorize(&author, &$claims).await?;
+        response.header = $service.header(response.header);
+        response
     }};
 }
 
@@ -60,16 +61,16 @@ impl Registry for RegistryService {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        self.admit_remote(request.get_ref().registration.as_ref().is_some_and(|wanted| wanted.remote))
-            .await?;
+        let registration = request.get_ref().registration.clone().unwrap_or_default();
+        self.admit_remote(registration.remote).await?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        ask!(self, request, register, |request: &RegisterRequest| {
-            let registration = request.registration.clone().unwrap_or_default();
-            claims::with_session(claims::to_write(SERVICE, &registration.service), registration.session)
-        })
+
+        let claims =
+            claims::with_session(claims::to_write(SERVICE, &registration.service), registration.session);
+        Ok(Response::new(call_recipe!(self, register, request, claims)))
     }
 
-    type HeartbeatStream = caller::Answers<HeartbeatResponse>;
+    type HeartbeatStream = Answers<HeartbeatResponse>;
 
     /// Answers the messages of a stream one after the other. A client with many instances should
     /// put many heartbeats into one message, or use several streams.
@@ -77,28 +78,28 @@ impl Registry for RegistryService {
         &self,
         request: Request<Streaming<HeartbeatRequest>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
-        let beating = Some((self.clone(), author, request.into_inner()));
-        let answers = stream::unfold(beating, |beating| async move {
-            let (service, author, mut requests) = beating?;
-            let answer = match requests.next().await? {
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
+
+        let state = Some((self.clone(), author, request.into_inner()));
+        let responses = stream::unfold(state, |state| async move {
+            let (service, author, mut requests) = state?;
+            let response = match requests.next().await? {
                 Ok(request) => service.beats(&author, request).await,
                 Err(status) => Err(status),
             };
             // A message that fails ends the stream, so that the client does not take the next
             // response for its own.
-            let goes_on = answer.is_ok().then_some((service, author, requests));
-            Some((answer, goes_on))
+            let next_state = response.is_ok().then_some((service, author, requests));
+            Some((response, next_state))
         });
-        let answers = caller::until_stopped(&self.stopping, reason::stopping(), answers);
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, answers)))
+
+        let responses = streams::until_stopped(&self.stopping, reason::stopping(), responses);
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
     }
 
     async fn beat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         self.beats(&author, request.into_inner()).await.map(Response::new)
     }
 
@@ -106,90 +107,88 @@ impl Registry for RegistryService {
         &self,
         request: Request<DeregisterRequest>,
     ) -> Result<Response<DeregisterResponse>, Status> {
-        ask!(self, request, deregister, |request: &DeregisterRequest| claims::to_write(
-            SERVICE,
-            &request.service
-        ))
+        let claims = claims::to_write(SERVICE, &request.get_ref().service);
+        Ok(Response::new(call_recipe!(self, deregister, request, claims)))
     }
 
     async fn set_instance(
         &self,
         request: Request<SetInstanceRequest>,
     ) -> Result<Response<SetInstanceResponse>, Status> {
-        ask!(self, request, set_instance, |request: &SetInstanceRequest| claims::to_write(
-            SERVICE,
-            &request.service
-        ))
+        let claims = claims::to_write(SERVICE, &request.get_ref().service);
+        Ok(Response::new(call_recipe!(self, set_instance, request, claims)))
     }
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
-        ask!(self, request, lookup, |request: &LookupRequest| to_read(request.services.as_ref()))
-            .map(|response| reply::charged(response.into_inner(), &self.budget))
+        let claims = to_read(request.get_ref().services.as_ref());
+        Ok(reply::charged(call_recipe!(self, lookup, request, claims), &self.budget))
     }
 
-    type WatchStream = caller::Answers<WatchInstancesResponse>;
+    type WatchStream = Answers<WatchInstancesResponse>;
 
     async fn watch(
         &self,
         request: Request<WatchInstancesRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
+        let requires_leader = admission::requires_leader(request.metadata());
         let coalesce = Duration::from_millis(u64::from(request.get_ref().coalesce_ms));
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let claims = to_read(request.get_ref().services.as_ref());
-        let follow = self.registry.follow(request.into_inner()).map_err(reason::of)?;
-        let events = InstancesWatch {
+
+        let follow = self.registry.follow(request.into_inner()).map_err(to_status)?;
+        let watch = InstancesWatch {
             service: self.clone(),
             follow,
             coalesce,
             kept: None,
             bookmark: Box::pin(sleep(BOOKMARK)),
         };
-        let answers = stream::unfold(Some(events), |events| async move {
-            let mut events = events?;
-            let answer = events.next().await;
-            let goes_on = answer.is_ok().then_some(events);
-            Some((answer, goes_on))
+        let responses = stream::unfold(Some(watch), |watch| async move {
+            let mut watch = watch?;
+            let response = watch.next().await;
+            let next_state = response.is_ok().then_some(watch);
+            Some((response, next_state))
         });
-        let answers = claims::stream_while_permitted(&self.here, author, claims, answers);
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, answers)))
+
+        let responses = claims::stream_while_permitted(&self.here, author, claims, responses);
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
     }
 
     async fn list_services(
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        ask!(self, request, list_services, |request: &ListServicesRequest| claims::to_list(
-            SERVICE,
-            &request.prefix
-        ))
-        .map(|response| reply::charged(response.into_inner(), &self.budget))
+        let claims = claims::to_list(SERVICE, &request.get_ref().prefix);
+        Ok(reply::charged(call_recipe!(self, list_services, request, claims), &self.budget))
     }
 
     async fn set_service_policy(
         &self,
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
-        self.admit_remote(request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some()))
-            .await?;
+        let has_check = request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some());
+        self.admit_remote(has_check).await?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        ask!(self, request, set_policy, |_: &SetServicePolicyRequest| claims::to_administer())
+
+        let claims = claims::to_administer();
+        Ok(Response::new(call_recipe!(self, set_policy, request, claims)))
     }
 
     async fn inspect_checks(
         &self,
         request: Request<InspectChecksRequest>,
     ) -> Result<Response<InspectChecksResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let request = request.into_inner();
         if request.ids.len() > LATEST_MAX {
-            let text = format!("tenure: too many instances; ask for {LATEST_MAX} at a time");
+            let text =
+                format!("tenure: too many instances ({}); request at most {LATEST_MAX}", request.ids.len());
             return Err(reason::invalid(text));
         }
+
         let claims = claims::to_read(SERVICE, &request.service);
-        self.here.permits().claims(&author, &claims).await.map_err(status::of)?;
+        self.authorize(&author, &claims).await?;
+
         let header = Some(self.headers.at(self.here.revision()));
         let checks = self.checks.latest(request).await.map_err(reason::failed)?;
         Ok(Response::new(InspectChecksResponse { header, checks }))
@@ -199,23 +198,28 @@ impl Registry for RegistryService {
         &self,
         request: Request<EndProtectionRequest>,
     ) -> Result<Response<EndProtectionResponse>, Status> {
-        ask!(self, request, end_protection, |_: &EndProtectionRequest| claims::to_administer())
+        let claims = claims::to_administer();
+        Ok(Response::new(call_recipe!(self, end_protection, request, claims)))
     }
 }
 
 impl RegistryService {
     pub fn new(
         headers: Headers,
-        here: LocalStore,
+        store: LocalStore,
         checks: CheckResults,
         budget: Budget,
         stopping: watch::Receiver<bool>,
     ) -> RegistryService {
-        let registry = registry::at(here.clone());
-        RegistryService { headers, here, registry, checks, budget, stopping }
+        let registry = registry::at(store.clone());
+        RegistryService { headers, here: store, registry, checks, budget, stopping }
     }
 
-    /// Refuses requests that concern remote instances while some members do not know these.
+    async fn authorize(&self, author: &Author, claims: &Claims) -> Result<(), Status> {
+        self.here.permits().claims(author, claims).await.map_err(status::of)
+    }
+
+    /// Rejects requests about remote instances until all members support them.
     async fn admit_remote(&self, concerns_remote: bool) -> Result<(), Status> {
         if !concerns_remote || self.here.has_remote_instances() {
             return Ok(());
@@ -226,14 +230,15 @@ impl RegistryService {
         if self.here.has_remote_instances() {
             return Ok(());
         }
+
         let text = "tenure: a member runs an earlier version, which cannot check instances; upgrade all members first";
         Err(Status::failed_precondition(text))
     }
 
     /// Returns this member's header with the revision of the recipe's header, at which the response
     /// holds.
-    fn header(&self, of: Option<ResponseHeader>) -> Option<ResponseHeader> {
-        Some(self.headers.at(Revision(of.map_or(0, |header| header.revision))))
+    fn header(&self, recipe_header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        Some(self.headers.at(Revision(recipe_header.map_or(0, |header| header.revision))))
     }
 
     /// Returns the recipe for writes on behalf of the caller.
@@ -244,7 +249,7 @@ impl RegistryService {
     ) -> Result<Cow<'_, Recipe<LocalStore>>, Status> {
         Ok(match claims::on_behalf(&self.here, author, claims).await? {
             Cow::Borrowed(_) => Cow::Borrowed(&self.registry),
-            Cow::Owned(here) => Cow::Owned(self.registry.on(here)),
+            Cow::Owned(store) => Cow::Owned(self.registry.on(store)),
         })
     }
 
@@ -254,11 +259,12 @@ impl RegistryService {
         if self.here.permits().is_enabled() {
             let services: BTreeSet<&str> = request.heartbeats.iter().map(|beat| &*beat.service).collect();
             let claims = claims::to_write_all(SERVICE, services);
-            self.here.permits().claims(author, &claims).await.map_err(status::of)?;
+            self.authorize(author, &claims).await?;
         }
+
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = Some(self.headers.at(self.here.revision()));
-        let results = self.registry.heartbeat(&request.heartbeats).await.map_err(reason::of)?;
+        let results = self.registry.heartbeat(&request.heartbeats).await.map_err(to_status)?;
         Ok(HeartbeatResponse { header, results })
     }
 }
@@ -288,17 +294,18 @@ struct InstancesWatch {
 impl InstancesWatch {
     async fn next(&mut self) -> Result<WatchInstancesResponse, Status> {
         loop {
-            let told = if self.follow.is_current() {
-                let until = self.kept.as_mut().map_or(&mut self.bookmark, |(_, until)| until);
+            let update = if self.follow.is_current() {
+                let timer = self.kept.as_mut().map_or(&mut self.bookmark, |(_, timer)| timer);
                 tokio::select! {
                     biased;
-                    () = until => return Ok(self.in_time()),
-                    told = self.follow.next() => told,
+                    () = timer => return Ok(self.in_time()),
+                    update = self.follow.next() => update,
                 }
             } else {
                 self.follow.next().await
             };
-            match told.map_err(reason::failed)? {
+
+            match update.map_err(reason::failed)? {
                 Update::Part(instances) => {
                     return Ok(self
                         .response(self.follow.reported(), Event::SnapshotPart(SnapshotPart { instances })));
@@ -311,7 +318,7 @@ impl InstancesWatch {
                 }
                 Update::Delta(delta) if self.coalesce.is_zero() => return Ok(self.changed(delta)),
                 Update::Delta(delta) => match &mut self.kept {
-                    Some((kept, _)) => kept.join(delta),
+                    Some((pending, _)) => pending.join(delta),
                     None => self.kept = Some((delta, Box::pin(sleep(self.coalesce)))),
                 },
                 Update::Reset(compact_revision) => {
@@ -330,6 +337,7 @@ impl InstancesWatch {
         if let Some((delta, _)) = self.kept.take() {
             return self.changed(delta);
         }
+
         let revision = self.follow.reported();
         self.follow.ask_told();
         self.response(revision, Event::Bookmark(Bookmark { revision }))

@@ -101,20 +101,20 @@ pub fn streaming<M: Divisible>(
     let mut items = Box::pin(items.fuse());
     let mut large: Option<Messages<Bytes>> = None;
 
-    let body = stream::poll_fn(move |task| {
+    let body = stream::poll_fn(move |context| {
         let mut batch = Vec::new();
         while batch.len() < BATCH_BYTES {
             if let Some(frames) = &mut large {
                 if !batch.is_empty() {
                     break;
                 }
-                if let Some(frame) = ready!(frames.poll_next_unpin(task)) {
+                if let Some(frame) = ready!(frames.poll_next_unpin(context)) {
                     return Poll::Ready(Some(frame));
                 }
                 large = None;
             }
 
-            match items.poll_next_unpin(task) {
+            match items.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(Item::Ready(message)))) => match size(&message) {
                     Some(bytes) if bytes <= FRAME_BYTES => parts::append(&message, bytes, &mut batch),
                     _ => large = Some(frames(message, |message| [message], |_| Reservation::default())),
@@ -207,10 +207,10 @@ impl http_body::Body for WithTrailers {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(frames) = &mut self.0 else { return Poll::Ready(None) };
-        let status = match ready!(frames.poll_next_unpin(task)) {
+        let status = match ready!(frames.poll_next_unpin(context)) {
             Some(Ok(frame)) => return Poll::Ready(Some(Ok(Frame::data(frame)))),
             Some(Err(status)) => status,
             None => Status::ok(""),

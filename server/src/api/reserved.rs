@@ -20,35 +20,38 @@ static RESERVED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| Root::server().
 
 /// Refuses a key that a client wants to write if it is reserved.
 pub fn check(key: &[u8]) -> Result<(), Status> {
-    let (from, to) = &*RESERVED;
-    if !(&from[..]..&to[..]).contains(&key) {
+    let (start, end) = &*RESERVED;
+    if !(&start[..]..&end[..]).contains(&key) {
         return Ok(());
     }
+
     let key = String::from_utf8_lossy(key).chars().take(128).collect::<String>();
     Err(reason::reserved(format!(
-        "tenure: {key:?} belongs to the server's own services: change it through them, or revoke the lease it is bound to"
+        "tenure: key {key:?} is reserved for the server's own services; change it through those services, or revoke its lease"
     )))
 }
 
 /// Returns the parts of a client's deletion that lie outside the reserved keys, or `None` if it
 /// does not touch them.
 pub fn remainder(delete: &DeleteRangeRequest) -> Result<Option<Vec<DeleteRangeRequest>>, Status> {
-    let (from, to) = &*RESERVED;
-    let to_the_end = *delete.range_end == [0];
+    let (start, end) = &*RESERVED;
+    let is_unbounded = *delete.range_end == [0];
     if delete.range_end.is_empty() {
         check(&delete.key)?;
         return Ok(None);
     }
-    if delete.key[..] >= to[..] || !to_the_end && delete.range_end[..] <= from[..] {
+    if delete.key[..] >= end[..] || !is_unbounded && delete.range_end[..] <= start[..] {
         return Ok(None);
     }
+
     let mut parts = Vec::new();
-    if delete.key[..] < from[..] {
-        parts.push(DeleteRangeRequest { range_end: from.clone().into(), ..delete.clone() });
+    if delete.key[..] < start[..] {
+        parts.push(DeleteRangeRequest { range_end: start.clone().into(), ..delete.clone() });
     }
-    if to_the_end || delete.range_end[..] > to[..] {
-        parts.push(DeleteRangeRequest { key: to.clone().into(), ..delete.clone() });
+    if is_unbounded || delete.range_end[..] > end[..] {
+        parts.push(DeleteRangeRequest { key: end.clone().into(), ..delete.clone() });
     }
+
     if parts.is_empty() {
         check(&delete.key)?;
     }
@@ -61,22 +64,23 @@ pub fn spare(txn: &TxnRequest) -> Result<Option<TxnRequest>, Status> {
     if !meets_reserved(txn)? {
         return Ok(None);
     }
-    let mut spared = txn.clone();
-    divide(&mut spared)?;
-    Ok(Some(spared))
+
+    let mut rewritten = txn.clone();
+    divide(&mut rewritten)?;
+    Ok(Some(rewritten))
 }
 
 fn meets_reserved(txn: &TxnRequest) -> Result<bool, Status> {
-    let mut meets = false;
+    let mut touches = false;
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Request::RequestPut(put)) => check(&put.key)?,
-            Some(Request::RequestDeleteRange(delete)) => meets |= remainder(delete)?.is_some(),
-            Some(Request::RequestTxn(nested)) => meets |= meets_reserved(nested)?,
+            Some(Request::RequestDeleteRange(delete)) => touches |= remainder(delete)?.is_some(),
+            Some(Request::RequestTxn(nested)) => touches |= meets_reserved(nested)?,
             Some(Request::RequestRange(_)) | None => {}
         }
     }
-    Ok(meets)
+    Ok(touches)
 }
 
 fn divide(txn: &mut TxnRequest) -> Result<(), Status> {
@@ -101,15 +105,15 @@ pub fn all(parts: Vec<DeleteRangeRequest>) -> TxnRequest {
 }
 
 /// Converts the response to a txn from [`spare`] into the response to the client's original txn.
-pub fn restore_response(asked: &TxnRequest, answer: &mut TxnResponse) {
-    let branch = if answer.succeeded { &asked.success } else { &asked.failure };
-    for (asked, answer) in branch.iter().zip(&mut answer.responses) {
-        let Some(Response::ResponseTxn(nested)) = &mut answer.response else { continue };
-        match &asked.request {
-            Some(Request::RequestTxn(asked)) => restore_response(asked, nested),
+pub fn restore_response(original: &TxnRequest, response: &mut TxnResponse) {
+    let branch = if response.succeeded { &original.success } else { &original.failure };
+    for (request_op, response_op) in branch.iter().zip(&mut response.responses) {
+        let Some(Response::ResponseTxn(nested)) = &mut response_op.response else { continue };
+        match &request_op.request {
+            Some(Request::RequestTxn(txn)) => restore_response(txn, nested),
             Some(Request::RequestDeleteRange(_)) => {
                 let parts = std::mem::take(&mut nested.responses);
-                answer.response = Some(Response::ResponseDeleteRange(sum(parts)));
+                response_op.response = Some(Response::ResponseDeleteRange(sum(parts)));
             }
             Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => {}
         }
@@ -118,15 +122,15 @@ pub fn restore_response(asked: &TxnRequest, answer: &mut TxnResponse) {
 
 /// Merges the responses to the parts of one deletion.
 pub fn sum(parts: Vec<ResponseOp>) -> DeleteRangeResponse {
-    let mut sum = DeleteRangeResponse::default();
+    let mut merged = DeleteRangeResponse::default();
     for part in parts {
         if let Some(Response::ResponseDeleteRange(part)) = part.response {
-            sum.header = part.header;
-            sum.deleted += part.deleted;
-            sum.prev_kvs.extend(part.prev_kvs);
+            merged.header = part.header;
+            merged.deleted += part.deleted;
+            merged.prev_kvs.extend(part.prev_kvs);
         }
     }
-    sum
+    merged
 }
 
 #[cfg(test)]
@@ -145,12 +149,12 @@ mod tests {
         Some(parts.iter().map(|part| (text(&part.key), text(&part.range_end))).collect())
     }
 
-    fn part(from: &str, to: &str) -> (String, String) {
-        (from.into(), to.into())
+    fn part(start: &str, end: &str) -> (String, String) {
+        (start.into(), end.into())
     }
 
     #[test]
-    fn deletions_elsewhere_are_left_alone() {
+    fn deletion_outside_reserved_keys_is_unchanged() {
         for (key, range_end) in
             [("a", ""), ("a", "b"), ("/", "/_tenure/"), ("/_tenure0", "\0"), ("/_tenure", ""), ("b", "a")]
         {
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn wider_deletions_pass_over_reserved_keys() {
+    fn wide_deletion_skips_reserved_keys() {
         assert_eq!(remains("\0", "\0").unwrap(), [part("\0", "/_tenure/"), part("/_tenure0", "\0")]);
         assert_eq!(remains("/", "0").unwrap(), [part("/", "/_tenure/"), part("/_tenure0", "0")]);
         assert_eq!(remains("/", "/_tenure/lock").unwrap(), [part("/", "/_tenure/")]);
@@ -167,29 +171,31 @@ mod tests {
     }
 
     #[test]
-    fn what_names_reserved_keys_is_refused() {
+    fn write_to_reserved_keys_is_denied() {
         for (key, range_end) in
             [("/_tenure/", ""), ("/_tenure/a", ""), ("/_tenure/", "/_tenure0"), ("/_tenure/a", "/_tenure/b")]
         {
             let status = remainder(&delete(key, range_end)).unwrap_err();
             assert_eq!(status.code(), tonic::Code::PermissionDenied);
         }
+
         assert!(check(b"/_tenure/x").is_err() && check(b"/_tenure").is_ok() && check(b"/_tenure0").is_ok());
     }
 
     #[test]
-    fn a_spared_txn_is_answered_as_it_was_asked() {
+    fn rewritten_txn_response_matches_original_request() {
         let op = |delete| RequestOp { request: Some(Request::RequestDeleteRange(delete)) };
         let nested = TxnRequest { success: vec![op(delete("/", "0"))], ..TxnRequest::default() };
-        let asked = TxnRequest {
+        let original = TxnRequest {
             success: vec![op(delete("a", "")), RequestOp { request: Some(Request::RequestTxn(nested)) }],
             ..TxnRequest::default()
         };
-        let spared = spare(&asked).unwrap().unwrap();
-        assert_eq!(spared.success[0], asked.success[0]);
-        assert_ne!(spared.success[1], asked.success[1]);
+
+        let rewritten = spare(&original).unwrap().unwrap();
+        assert_eq!(rewritten.success[0], original.success[0]);
+        assert_ne!(rewritten.success[1], original.success[1]);
         assert_eq!(
-            spare(&TxnRequest { success: vec![asked.success[0].clone()], ..Default::default() }).unwrap(),
+            spare(&TxnRequest { success: vec![original.success[0].clone()], ..Default::default() }).unwrap(),
             None
         );
 
@@ -202,12 +208,13 @@ mod tests {
             ResponseOp { response: Some(Response::ResponseTxn(response)) }
         };
         let parts = txn(vec![deleted(2), deleted(3)]);
-        let mut answer = TxnResponse {
+        let mut restored = TxnResponse {
             succeeded: true,
             responses: vec![deleted(1), txn(vec![parts])],
             ..TxnResponse::default()
         };
-        restore_response(&asked, &mut answer);
-        assert_eq!(answer.responses, [deleted(1), txn(vec![deleted(5)])]);
+
+        restore_response(&original, &mut restored);
+        assert_eq!(restored.responses, [deleted(1), txn(vec![deleted(5)])]);
     }
 }

@@ -9,7 +9,7 @@ use tenure_state::raise::{self, REQUESTED_MAX};
 use tonic::{Request, Response, Status};
 
 use super::header::Headers;
-use super::{caller, identity, status};
+use super::{authentication, status};
 use crate::node::{Members, Node, Writer};
 
 pub struct RevisionsService {
@@ -30,8 +30,7 @@ impl Revisions for RevisionsService {
         &self,
         request: Request<RaiseRevisionRequest>,
     ) -> Result<Response<RaiseRevisionResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let RaiseRevisionRequest { above, compact } = request.into_inner();
         if !(1..=REQUESTED_MAX.0).contains(&above) {
             let text = format!("tenure: `above` must be between 1 and {REQUESTED_MAX}, got {above}");

@@ -17,8 +17,10 @@ use tenure_state::{Access, LeaseId, Machine, Revision};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::authorization::claims;
 use super::header::Headers;
-use super::{caller, claims, identity, reason, status};
+use super::streams::{self, Answers};
+use super::{admission, authentication, reason, status};
 use crate::node::{LocalStore, Renewed};
 
 /// Maximum number of sessions in one `BeatRequest`.
@@ -45,18 +47,19 @@ impl Sessions for SessionService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
-        let author = identity::author(&request)?;
-        let here = self.here.for_session_of(&author).await.map_err(status::of)?;
+        let author = authentication::author(&request)?;
+        let store = self.here.for_session_of(&author).await.map_err(status::of)?;
+
         let OpenSessionRequest { ttl, labels, client_key } = request.into_inner();
         let operation = session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.here.unix_ms() };
-        let opened = session::open(&*here, &Root::server(), self.here.unused_lease(), &operation).await;
+        let opened = session::open(&*store, &Root::server(), self.here.unused_lease(), &operation).await;
         let session::Opened { session, existed, revision } = opened.map_err(reason::of)?;
         if existed {
             // The client key may belong to a session of another user.
             self.check(&author, &[session.id]).await?;
         }
+
         let header = Some(self.headers.at(Revision(revision)));
         let tracks_acquisitions = self.here.tracks_acquisitions();
         Ok(Response::new(OpenSessionResponse {
@@ -67,52 +70,52 @@ impl Sessions for SessionService {
         }))
     }
 
-    type KeepAliveStream = caller::Answers<BeatResponse>;
+    type KeepAliveStream = Answers<BeatResponse>;
 
     async fn keep_alive(
         &self,
         request: Request<Streaming<BeatRequest>>,
     ) -> Result<Response<Self::KeepAliveStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
-        let beating = KeepAlives {
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
+
+        let state = KeepAlives {
             beats: Some(request.into_inner()),
             slow: FuturesUnordered::new(),
             service: self.clone(),
             author,
         };
-        let answers = stream::unfold(Some(beating), |beating| async move {
-            let mut beating = beating?;
-            match beating.next().await? {
-                Ok(answer) => Some((Ok(answer), Some(beating))),
+        let responses = stream::unfold(Some(state), |state| async move {
+            let mut state = state?;
+            match state.next().await? {
+                Ok(response) => Some((Ok(response), Some(state))),
                 // A renewal that fails ends the stream. Otherwise the client would keep waiting for
                 // its response.
                 Err(status) => Some((Err(status), None)),
             }
         });
-        let answers = caller::until_stopped(&self.stopping, reason::stopping(), answers);
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, answers)))
+
+        let responses = streams::until_stopped(&self.stopping, reason::stopping(), responses);
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
     }
 
     async fn beat(&self, request: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let (mut answer, slow) = self.renew(&author, request.get_ref()).await?;
+        let author = authentication::author(&request)?;
+        let (mut response, slow) = self.renew(&author, request.get_ref()).await?;
+
         if !slow.is_empty() {
-            answer.beats.extend(self.renew_slowly(slow, reporting(request.get_ref())).await?.beats);
+            response.beats.extend(self.renew_slowly(slow, reporting(request.get_ref())).await?.beats);
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
-    type FollowStream = caller::Answers<FollowSessionResponse>;
+    type FollowStream = Answers<FollowSessionResponse>;
 
     async fn follow(
         &self,
         request: Request<FollowSessionRequest>,
     ) -> Result<Response<Self::FollowStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let session = request.into_inner().session;
         check::session(session).map_err(reason::refused)?;
 
@@ -127,6 +130,7 @@ impl Sessions for SessionService {
             let continues = response.as_ref().is_ok_and(|response| response.ended.is_none());
             Some((response, continues.then_some((service, reports))))
         });
+
         let claims = claims::with_session(Claims::default(), session);
         Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, responses)))
     }
@@ -135,8 +139,7 @@ impl Sessions for SessionService {
         &self,
         request: Request<EndAcquisitionsRequest>,
     ) -> Result<Response<EndAcquisitionsResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let EndAcquisitionsRequest { session, acquisition_ids } = request.into_inner();
         self.check_may_acknowledge(&author, session).await?;
         let any_id = acquisition_ids.first().copied().unwrap_or(0);
@@ -154,29 +157,28 @@ impl Sessions for SessionService {
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let id = request.into_inner().session;
         self.check_may_acknowledge(&author, id).await?;
 
         self.resign(id).await.map_err(reason::of)?;
-        let unused = self.here.unused_lease();
+        let lease_id = self.here.unused_lease();
         let now = self.here.unix_ms();
         acquisitions::acknowledge_all(&self.here, &Root::server(), id, now).await.map_err(reason::of)?;
-        let closed = session::close(&self.here, &Root::server(), unused, id, now).await;
+        let closed = session::close(&self.here, &Root::server(), lease_id, id, now).await;
         let closed = closed.map_err(reason::of)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
     }
 
     async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<GetSessionResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let id = request.into_inner().session;
         let found = self.find(id).await.map_err(reason::failed)?;
-        let permits = self.here.permits();
-        let read =
+
+        let authorizer = self.here.permits();
+        let may_read =
             |access: Access<'_>, machine: &Machine| access.time_to_live(LeaseId(id), true, machine.leases());
-        permits.check(&author, read).await.map_err(status::of)?;
+        authorizer.check(&author, may_read).await.map_err(status::of)?;
         Ok(Response::new(GetSessionResponse { header: self.header(), ..found }))
     }
 
@@ -184,14 +186,15 @@ impl Sessions for SessionService {
         &self,
         request: Request<ListSessionsRequest>,
     ) -> Result<Response<ListSessionsResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let ListSessionsRequest { limit, after } = request.into_inner();
         let limit = if limit == 0 { PAGE } else { limit };
+
         let list =
             async { session::list(&self.here, &Root::server(), after, limit).await.map_err(reason::of) };
         let claims = claims::to_list("session", "");
         let (sessions, next, revision) = claims::reading(&self.here, &author, &claims, list).await?;
+
         let header = Some(self.headers.at(Revision(revision)));
         Ok(Response::new(ListSessionsResponse { header, sessions, next }))
     }
@@ -200,17 +203,16 @@ impl Sessions for SessionService {
         &self,
         request: Request<KillSessionRequest>,
     ) -> Result<Response<KillSessionResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
-        let here = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
-        let KillSessionRequest { session, reason: why, by, skip_delay } = request.into_inner();
-        let word =
-            Ended { session, reason: why, by, skip_delay, unix_ms: self.here.unix_ms(), ..Ended::default() };
+        let author = authentication::author(&request)?;
+        let store = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
+        let KillSessionRequest { session, reason, by, skip_delay } = request.into_inner();
+        let ended =
+            Ended { session, reason, by, skip_delay, unix_ms: self.here.unix_ms(), ..Ended::default() };
 
         // In a task of its own, so that a cancelled call does not leave the session half killed.
-        let store = here.into_owned();
+        let store = store.into_owned();
         let kill =
-            async move { acquisitions::kill(&store, &Root::server(), store.unused_lease(), &word).await };
+            async move { acquisitions::kill(&store, &Root::server(), store.unused_lease(), &ended).await };
         let killed = tokio::spawn(kill).await.map_err(|_| reason::stopping())?;
         let killed = killed.map_err(reason::of)?;
 
@@ -223,23 +225,23 @@ impl Sessions for SessionService {
 impl SessionService {
     /// Checks that the caller may use these sessions.
     async fn check(&self, author: &Author, sessions: &[i64]) -> Result<(), Status> {
-        let usable = |access: Access<'_>, machine: &Machine| {
+        let may_renew = |access: Access<'_>, machine: &Machine| {
             access.any_user()?;
             sessions.iter().try_for_each(|id| access.renew(LeaseId(*id), machine.leases()))
         };
-        self.here.permits().check(author, usable).await.map_err(status::of)
+        self.here.permits().check(author, may_renew).await.map_err(status::of)
     }
 
     /// Checks that the caller may use the session and the names of its revoked grants. A killed
     /// session has no owner on record, so the names alone decide then.
     async fn check_may_acknowledge(&self, author: &Author, session: i64) -> Result<(), Status> {
-        let mut needed = claims::with_session(Claims::default(), session);
+        let mut required = claims::with_session(Claims::default(), session);
         if self.here.permits().is_enabled() {
             let barriers = acquisitions::barriers(&self.here, &Root::server(), session).await;
             let barriers = barriers.map_err(reason::failed)?;
-            needed.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
+            required.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
         }
-        self.here.permits().claims(author, &needed).await.map_err(status::of)
+        self.here.permits().claims(author, &required).await.map_err(status::of)
     }
 
     /// Returns the next message of a `Follow` stream.
@@ -280,7 +282,10 @@ impl SessionService {
         request: &BeatRequest,
     ) -> Result<(BeatResponse, Vec<LeaseId>), Status> {
         if request.sessions.len() > BEATS_MAX {
-            let text = format!("{} beats in one message are too many: {BEATS_MAX}", request.sessions.len());
+            let text = format!(
+                "too many sessions in one message ({}); the limit is {BEATS_MAX}",
+                request.sessions.len()
+            );
             return Err(reason::invalid(text));
         }
         // Each repetition would cost a whole report.
@@ -288,6 +293,7 @@ impl SessionService {
             return Err(reason::invalid("a request for reports must not name a session twice"));
         }
         self.check(author, &request.sessions).await?;
+
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();
         let Renewed { known, slow } = self.here.renew(&request.sessions).await.map_err(reason::failed)?;
@@ -344,8 +350,8 @@ impl SessionService {
     /// Returns why a session has ended. If that is unknown or cannot be read, reports it as
     /// expired, because the caller must learn in any case that the session is gone.
     async fn ended(&self, session: i64) -> Ended {
-        let ran_out = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
-        session::ended(&self.here, &Root::server(), session).await.ok().flatten().unwrap_or(ran_out)
+        let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
+        session::ended(&self.here, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
     }
 
     async fn find(&self, id: i64) -> Result<GetSessionResponse, Failure> {
@@ -353,6 +359,7 @@ impl SessionService {
         let Some(lease) = self.here.lease(id, true).await? else {
             return Ok(GetSessionResponse { ended: Some(self.ended(id).await), ..Default::default() });
         };
+
         let recorded = session::get(&self.here, &root, id).await?;
         let session = recorded.unwrap_or(Session { id, ttl: lease.granted_s, ..Session::default() });
         let keys = lease.keys.into_iter();
@@ -387,17 +394,18 @@ impl KeepAlives {
     /// were sent.
     async fn next(&mut self) -> Option<Result<BeatResponse, Status>> {
         loop {
-            let full = self.slow.len() >= SLOW_AT_ONCE;
+            let is_full = self.slow.len() >= SLOW_AT_ONCE;
             let next: Pin<Box<dyn Future<Output = _> + Send>> = match &mut self.beats {
-                Some(beats) if !full => Box::pin(beats.next()),
+                Some(requests) if !is_full => Box::pin(requests.next()),
                 None if self.slow.is_empty() => return None,
                 Some(_) | None => Box::pin(std::future::pending()),
             };
+
             tokio::select! {
                 biased;
-                Some(answer) = self.slow.next() => return Some(answer),
-                beat = next => match beat {
-                    Some(Ok(beat)) => return Some(self.answer(&beat).await),
+                Some(response) = self.slow.next() => return Some(response),
+                request = next => match request {
+                    Some(Ok(request)) => return Some(self.answer(&request).await),
                     Some(Err(status)) => return Some(Err(status)),
                     None => self.beats = None,
                 },
@@ -405,13 +413,13 @@ impl KeepAlives {
         }
     }
 
-    async fn answer(&mut self, beat: &BeatRequest) -> Result<BeatResponse, Status> {
-        let (answer, slow) = self.service.renew(&self.author, beat).await?;
+    async fn answer(&mut self, request: &BeatRequest) -> Result<BeatResponse, Status> {
+        let (response, slow) = self.service.renew(&self.author, request).await?;
         if !slow.is_empty() {
             let service = self.service.clone();
-            let reporting = reporting(beat);
+            let reporting = reporting(request);
             self.slow.push(Box::pin(async move { service.renew_slowly(slow, reporting).await }));
         }
-        Ok(answer)
+        Ok(response)
     }
 }

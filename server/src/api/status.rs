@@ -23,7 +23,7 @@ pub fn of(error: Error) -> Status {
             Status::new(Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
         }
         Error::Fatal(fatal) => {
-            tracing::error!(%fatal, "a request met a failure of this member");
+            tracing::error!(%fatal, "request failed because of a fatal error on this member");
             stopped()
         }
     }

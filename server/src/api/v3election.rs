@@ -8,9 +8,11 @@ use tenure_recipes::etcd::line::{self, Turn};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
+use super::authorization::claims;
 use super::header::Headers;
+use super::streams::{self, Answers};
 use super::waiting::HeldPlace;
-use super::{caller, claims, identity, reserved, status};
+use super::{admission, authentication, reserved, status};
 use crate::node::LocalStore;
 
 pub struct ElectionService {
@@ -24,28 +26,31 @@ impl Election for ElectionService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(status::of_recipe)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         reserved::check(&line::keys(&name).0)?;
         let claims = claims::with_session(claims::to_line_up(&name), lease);
-        let here = claims::on_behalf(&self.here, &author, claims.clone()).await?;
-        let standing = HeldPlace::take(&here, name.clone(), lease, value.clone()).await;
-        let standing = standing.map_err(status::of_recipe)?;
-        let key = standing.place.key.clone();
-        let rev = standing.place.create_revision;
-        if standing.place.value != value {
-            let proclaimed = election::proclaim(&*here, &key, rev, value).await;
+        let store = claims::on_behalf(&self.here, &author, claims.clone()).await?;
+
+        let candidate = HeldPlace::take(&store, name.clone(), lease, value.clone()).await;
+        let candidate = candidate.map_err(status::of_recipe)?;
+        let key = candidate.place.key.clone();
+        let rev = candidate.place.create_revision;
+
+        // A repeated campaign keeps its key but may change its value.
+        if candidate.place.value != value {
+            let proclaimed = election::proclaim(&*store, &key, rev, value).await;
             proclaimed.map_err(status::of_recipe)?.ok_or_else(not_leader)?;
         }
-        let wait = async { standing.wait().await.map_err(status::of_recipe) };
+
+        let wait = async { candidate.wait().await.map_err(status::of_recipe) };
         match claims::while_permitted(&self.here, &author, &claims, wait).await? {
             Turn::Front { .. } => {
-                let leader = LeaderKey { name, key, rev, lease: standing.lease };
+                let leader = LeaderKey { name, key, rev, lease: candidate.lease };
                 // Like etcd, the header shows the revision at which the candidacy began.
-                let header = Some(self.headers.at(Revision(standing.place.revision)));
-                standing.keep();
+                let header = Some(self.headers.at(Revision(candidate.place.revision)));
+                candidate.keep();
                 Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
             }
             Turn::Gone => Err(not_leader()),
@@ -56,44 +61,44 @@ impl Election for ElectionService {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(status::of_recipe)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_leader_key)?;
         reserved::check(&key)?;
-        let here = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
-        let proclaimed = election::proclaim(&*here, &key, rev, value).await;
+        let store = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
+
+        let proclaimed = election::proclaim(&*store, &key, rev, value).await;
         let revision = proclaimed.map_err(status::of_recipe)?.ok_or_else(not_leader)?;
         Ok(Response::new(ProclaimResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let name = request.into_inner().name;
+
         let read = async { election::leader(&self.here, &name).await.map_err(status::of_recipe) };
         let (kv, revision) = claims::reading(&self.here, &author, &claims::to_see_line(&name), read).await?;
         let kv = kv.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(self.headers.at(Revision(revision))), kv: Some(kv) }))
     }
 
-    type ObserveStream = caller::Answers<LeaderResponse>;
+    type ObserveStream = Answers<LeaderResponse>;
 
     async fn observe(
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request)?;
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request)?;
         let name = request.into_inner().name;
         let claims = claims::to_see_line(&name);
         self.here.permits().claims(&author, &claims).await.map_err(status::of)?;
+
         let observer = Observer::begin(self.here.clone(), name).await;
         let observer = observer.map_err(status::of_recipe)?;
         let headers = self.headers.clone();
-        let seen = stream::unfold(Some(observer), move |observer| {
+        let responses = stream::unfold(Some(observer), move |observer| {
             let headers = headers.clone();
             async move {
                 let mut observer = observer?;
@@ -106,17 +111,18 @@ impl Election for ElectionService {
                 }
             }
         });
-        let seen = claims::stream_while_permitted(&self.here, author, claims, seen);
-        Ok(Response::new(caller::while_led(demands_leader, &self.headers, seen)))
+
+        let responses = claims::stream_while_permitted(&self.here, author, claims, responses);
+        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_leader_key)?;
         reserved::check(&key)?;
-        let here = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
-        let revision = election::resign(&*here, &key, rev).await.map_err(status::of_recipe)?;
+        let store = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
+
+        let revision = election::resign(&*store, &key, rev).await.map_err(status::of_recipe)?;
         Ok(Response::new(ResignResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 }

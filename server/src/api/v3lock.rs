@@ -6,9 +6,10 @@ use tenure_recipes::etcd::{line, line::Turn, lock};
 use tenure_state::Revision;
 use tonic::{Request, Response, Status};
 
+use super::authorization::claims;
 use super::header::Headers;
 use super::waiting::HeldPlace;
-use super::{caller, claims, identity, reserved, status};
+use super::{authentication, reserved, status};
 use crate::node::LocalStore;
 
 pub struct LockService {
@@ -19,20 +20,20 @@ pub struct LockService {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
         self.here.admit(request.get_ref()).await.map_err(status::of_recipe)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let LockRequest { name, lease } = request.into_inner();
         reserved::check(&line::keys(&name).0)?;
         let claims = claims::with_session(claims::to_line_up(&name), lease);
-        let here = claims::on_behalf(&self.here, &author, claims.clone()).await?;
-        let standing =
-            HeldPlace::take(&here, name, lease, Default::default()).await.map_err(status::of_recipe)?;
-        let wait = async { standing.wait().await.map_err(status::of_recipe) };
+        let store = claims::on_behalf(&self.here, &author, claims.clone()).await?;
+
+        let waiter =
+            HeldPlace::take(&store, name, lease, Default::default()).await.map_err(status::of_recipe)?;
+        let wait = async { waiter.wait().await.map_err(status::of_recipe) };
         match claims::while_permitted(&self.here, &author, &claims, wait).await? {
             Turn::Front { revision } => {
-                let key = standing.place.key.clone();
-                standing.keep();
+                let key = waiter.place.key.clone();
+                waiter.keep();
                 let header = Some(self.headers.at(Revision(revision)));
                 Ok(Response::new(LockResponse { header, key }))
             }
@@ -41,15 +42,15 @@ impl Lock for LockService {
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let author = identity::author(&request)?;
+        let author = authentication::author(&request)?;
         let key = request.into_inner().key;
         if key.is_empty() {
             return Err(Status::unknown("etcdserver: key is not provided"));
         }
         reserved::check(&key)?;
-        let here = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
-        let revision = lock::unlock(&*here, key).await.map_err(status::of_recipe)?;
+
+        let store = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
+        let revision = lock::unlock(&*store, key).await.map_err(status::of_recipe)?;
         Ok(Response::new(UnlockResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 }

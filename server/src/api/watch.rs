@@ -10,14 +10,15 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use tenure_grpc::etcdserverpb::watch_server::Watch;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
-use tenure_proto::etcdserverpb::{WatchRequest, WatchResponse};
+use tenure_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use tenure_state::{CreateError, Fatal, Revision, WatchId, WatchSpec};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::audit::StreamAudit;
 use super::header::Headers;
 use super::reply::{self, Item};
-use super::{caller, identity, status};
+use super::streams::{self, Answers};
+use super::{admission, authentication, status};
 use crate::metrics::Counter;
 use crate::node::{Error, Next, Node, View, WatchStream, Watches};
 
@@ -41,17 +42,16 @@ impl WatchService {
 
 #[tonic::async_trait]
 impl Watch for WatchService {
-    type WatchStream = caller::Answers<WatchResponse>;
+    type WatchStream = Answers<WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        caller::admit(request.metadata(), &self.headers)?;
-        let demands_leader = caller::requires_leader(request.metadata());
-        let author = identity::author(&request).unwrap_or_else(|_| identity::void());
+        let requires_leader = admission::requires_leader(request.metadata());
+        let author = authentication::author(&request).unwrap_or_else(|_| authentication::void());
         let audit = StreamAudit::of(&request);
-        let conversation = Conversation {
+        let state = Conversation {
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
             stream: self.watches.open(Some(author)),
@@ -60,13 +60,14 @@ impl Watch for WatchService {
             view: self.view.clone(),
             audit,
         };
-        let responses = stream::unfold(Some(conversation), |conversation| async move {
-            let mut conversation = conversation?;
-            let response = conversation.next().await;
-            let rest = response.is_ok().then_some(conversation);
-            Some((response, rest))
+
+        let responses = stream::unfold(Some(state), |state| async move {
+            let mut state = state?;
+            let response = state.next().await;
+            let next_state = response.is_ok().then_some(state);
+            Some((response, next_state))
         });
-        Ok(reply::streaming(caller::while_led(demands_leader, &self.headers, responses)))
+        Ok(reply::streaming(streams::while_led(requires_leader, &self.headers, responses)))
     }
 }
 
@@ -88,7 +89,8 @@ impl Conversation {
     async fn next(&mut self) -> Result<Item<WatchResponse>, Status> {
         loop {
             self.stream.pace().await;
-            let asked = async {
+
+            let next_request = async {
                 match &mut self.requests {
                     Some(requests) => requests.next().await,
                     None => std::future::pending().await,
@@ -96,7 +98,7 @@ impl Conversation {
             };
             tokio::select! {
                 biased;
-                asked = asked => match asked {
+                request = next_request => match request {
                     Some(Ok(request)) => if let Some(response) = self.take(request) {
                         return Ok(Item::Ready(response));
                     },
@@ -119,34 +121,7 @@ impl Conversation {
     /// Handles one request. Returns the response if there is an immediate one.
     fn take(&mut self, request: WatchRequest) -> Option<WatchResponse> {
         match request.request_union? {
-            RequestUnion::CreateRequest(create) => {
-                let spec = WatchSpec::from(&create);
-                Some(match self.stream.create(&spec) {
-                    Ok(created) => WatchResponse {
-                        header: Some(self.headers.at(created.revision)),
-                        watch_id: created.watch_id.0,
-                        created: true,
-                        ..WatchResponse::default()
-                    },
-                    Err(error) => WatchResponse {
-                        header: Some(self.headers.at(self.stream.watches().current())),
-                        watch_id: WatchId::ALL.0,
-                        created: true,
-                        canceled: true,
-                        cancel_reason: match error {
-                            CreateError::Denied(refusal) => {
-                                let status = status::denied(refusal);
-                                let text = String::from_utf8_lossy;
-                                let asked = || json!({ "key": text(&create.key), "range_end": text(&create.range_end) });
-                                self.audit.refused(asked, &status);
-                                status::in_words(&status)
-                            }
-                            error => error.to_string(),
-                        },
-                        ..WatchResponse::default()
-                    },
-                })
-            }
+            RequestUnion::CreateRequest(request) => Some(self.create_watcher(&request)),
             RequestUnion::CancelRequest(cancel) => {
                 self.stream.cancel(WatchId(cancel.watch_id)).then(|| WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
@@ -160,6 +135,37 @@ impl Conversation {
                 None
             }
         }
+    }
+
+    /// Creates a watcher. Like etcd, this reports a failure as both created and canceled.
+    fn create_watcher(&mut self, request: &WatchCreateRequest) -> WatchResponse {
+        match self.stream.create(&WatchSpec::from(request)) {
+            Ok(created) => WatchResponse {
+                header: Some(self.headers.at(created.revision)),
+                watch_id: created.watch_id.0,
+                created: true,
+                ..WatchResponse::default()
+            },
+            Err(error) => WatchResponse {
+                header: Some(self.headers.at(self.stream.watches().current())),
+                watch_id: WatchId::ALL.0,
+                created: true,
+                canceled: true,
+                cancel_reason: self.report_failure(request, error),
+                ..WatchResponse::default()
+            },
+        }
+    }
+
+    /// Returns the cancel reason for a watcher that was not created, and audits a denial.
+    fn report_failure(&self, request: &WatchCreateRequest, error: CreateError) -> String {
+        let CreateError::Denied(refusal) = error else { return error.to_string() };
+
+        let status = status::denied(refusal);
+        let text = String::from_utf8_lossy;
+        let range = || json!({ "key": text(&request.key), "range_end": text(&request.range_end) });
+        self.audit.refused(range, &status);
+        status::in_words(&status)
     }
 
     fn tell(&self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {

@@ -1,5 +1,5 @@
-//! Judges requests that are not commands against this member's state. Commands are judged when they
-//! are applied.
+//! Authorizes requests against this member's state. The final check of a command happens when it is
+//! applied.
 
 use std::sync::Arc;
 
@@ -27,17 +27,18 @@ impl Permits {
     pub async fn check(
         &self,
         author: &Author,
-        need: impl Fn(Access<'_>, &Machine) -> Result<(), AuthRefusal>,
+        requirement: impl Fn(Access<'_>, &Machine) -> Result<(), AuthRefusal>,
     ) -> Result<(), Error> {
-        let judge = || {
+        let evaluate = || {
             let machine = self.view.machine();
-            machine.access(Some(author)).and_then(|access| need(access, &machine))
+            machine.access(Some(author)).and_then(|access| requirement(access, &machine))
         };
-        if judge().is_ok() {
+        if evaluate().is_ok() {
             return Ok(());
         }
+
         self.read_index.confirm().await?;
-        Ok(judge()?)
+        Ok(evaluate()?)
     }
 
     /// Checks the permissions that a call of the server's own services needs.
@@ -45,8 +46,7 @@ impl Permits {
         self.check(author, |access, machine| access.claims(claims, machine.leases())).await
     }
 
-    /// Refuses a command that an anonymous caller may not propose. The log must not fill up with
-    /// commands of strangers.
+    /// Rejects a forbidden command of an anonymous caller early, so that it cannot fill the log.
     pub async fn proposal(&self, command: &Command) -> Result<(), Error> {
         match &command.author {
             Some(author) if self.is_by_stranger(command) => {
@@ -56,8 +56,8 @@ impl Permits {
         }
     }
 
-    /// Returns whether calls need a user and this command's caller is none.
-    pub fn is_by_stranger(&self, command: &Command) -> bool {
+    /// Returns whether authentication is enabled and the command's caller is anonymous.
+    fn is_by_stranger(&self, command: &Command) -> bool {
         command.author.as_ref().is_some_and(|author| author.user.is_empty()) && self.is_enabled()
     }
 

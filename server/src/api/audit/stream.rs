@@ -1,4 +1,4 @@
-//! Refusals within a stream, after the response has begun.
+//! Audits authorization failures within a stream, after the response has started.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 use super::{Origin, is_refusal};
 use crate::transport::{Caller, RequestOrigin};
 
-/// Logs what is refused in an open stream. Does nothing without an audit log.
+/// Logs denied requests in an open stream. Does nothing without an audit log.
 #[derive(Clone, Default)]
 pub struct StreamAudit(Option<Arc<(Arc<Origin>, Option<Caller>)>>);
 
@@ -56,13 +56,15 @@ impl http_body::Body for Watched {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+
         let trailers = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::trailers_ref);
         if let Some(status) = trailers.and_then(Status::from_header_map) {
             self.late.refused(|| Json::Null, &status);
         }
+
         Poll::Ready(frame)
     }
 

@@ -1,5 +1,5 @@
 //! A lock acquisition on behalf of a call. It is abandoned when the caller disconnects before it
-//! has a response, unless the caller asked to keep its place.
+//! has a response, unless the caller asked to keep its queue position.
 
 use std::time::Duration;
 
@@ -11,9 +11,8 @@ use tokio::sync::oneshot;
 use crate::node::LocalStore;
 use crate::offload::{self, Lane};
 
-/// Maximum number of attempts to give up the place of a disconnected caller, and the pause between
-/// them. Together they cover the time that a cluster may be without a leader. After that, the place
-/// ends with its session.
+/// Maximum number of attempts to dequeue a disconnected caller, and the delay between them.
+/// Together they cover a leader outage. After that, the waiter is removed with its session.
 const TRIES: usize = 120;
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -22,7 +21,7 @@ pub struct PendingAcquire {
     request: LockRequest,
     queue: bool,
     pub keep_place: bool,
-    /// Place in the queue, given up on drop unless `keep_place` is set.
+    /// The queue entry, removed on drop unless `keep_place` is set.
     place: Option<QueuePlace>,
 }
 
@@ -36,97 +35,104 @@ pub enum Outcome {
         obstacle: String,
         revision: i64,
     },
-    /// The wait time is over; the place in the queue is still held.
+    /// The wait timed out; the request is still queued.
     TimedOut {
         place: QueuePlace,
     },
 }
 
 impl PendingAcquire {
-    pub fn new(here: &LocalStore, request: LockRequest, queue: bool, keep_place: bool) -> PendingAcquire {
-        PendingAcquire { here: here.clone(), request, queue, keep_place, place: None }
+    pub fn new(store: &LocalStore, request: LockRequest, queue: bool, keep_place: bool) -> PendingAcquire {
+        PendingAcquire { here: store.clone(), request, queue, keep_place, place: None }
     }
 
     /// Requests the locks and waits until they are granted, at most for `wait`; `None` waits
     /// without limit.
     pub async fn acquire(&mut self, wait: Option<Duration>) -> Result<Outcome, Error> {
         let root = Root::server();
-        let mut over = std::pin::pin!(async {
+        let mut timeout = std::pin::pin!(async {
             match wait {
                 Some(wait) => tokio::time::sleep(wait).await,
                 None => std::future::pending().await,
             }
         });
+
         loop {
-            let place = match self.ask().await? {
+            let waiter = match self.ask().await? {
                 Acquired::Granted { grants, revision } => return Ok(Outcome::Granted { grants, revision }),
                 Acquired::Busy { obstacle, revision } => return Ok(Outcome::Busy { obstacle, revision }),
-                Acquired::Queued(place) => place,
+                Acquired::Queued(waiter) => waiter,
             };
-            self.place = Some(place.clone());
-            let waited = tokio::select! {
+
+            self.place = Some(waiter.clone());
+            let outcome = tokio::select! {
                 biased;
-                waited = lock::wait_unless_left(&self.here, &root, &place) => waited,
-                () = &mut over => return Ok(Outcome::TimedOut { place }),
+                outcome = lock::wait_unless_left(&self.here, &root, &waiter) => outcome,
+                () = &mut timeout => return Ok(Outcome::TimedOut { place: waiter }),
             };
-            // The caller gets a response now, so the place is not given up on drop. After a
-            // failure, the caller repeats the call and still has its place.
+
+            // The caller gets a response now, so the waiter is not removed on drop. After a
+            // failure, the caller retries and keeps its queue position.
             self.place = None;
-            match waited? {
+            match outcome? {
                 Waited::Granted { grants, revision } => return Ok(Outcome::Granted { grants, revision }),
                 // The session has ended, which the next request reports, or another call of the
-                // same owner gave up the place.
+                // same owner left the queue.
                 Waited::Gone { .. } => {}
             }
         }
     }
 
-    /// Gives up the place. Returns the grant if it was made in the meantime.
+    /// Leaves the queue. Returns the grant if it was made in the meantime.
     pub async fn give_up(&mut self) -> Result<Waited, Failure> {
-        let Some(place) = self.place.clone() else { return Ok(Waited::Gone { revision: 0 }) };
-        let waited =
-            lock::abandon(&self.here.of_cluster(), &Root::server(), &place, self.here.unix_ms()).await;
+        let Some(waiter) = self.place.clone() else { return Ok(Waited::Gone { revision: 0 }) };
+        let outcome =
+            lock::abandon(&self.here.of_cluster(), &Root::server(), &waiter, self.here.unix_ms()).await;
         self.place = None;
-        waited
+        outcome
     }
 
     /// Requests the locks in a task of its own. If the caller disconnected while its own task
-    /// joined the queue, the place would be left behind.
+    /// joined the queue, the waiter would be left behind.
     async fn ask(&self) -> Result<Acquired, Error> {
-        let (tell, told) = oneshot::channel();
-        let here = self.here.clone();
+        let (sender, receiver) = oneshot::channel();
+        let store = self.here.clone();
         let request = self.request.clone();
         let queue = self.queue;
         // Without an acquisition id, the caller's Leave may have overtaken this request.
         let keep_place = self.keep_place && request.acquisition_id != 0;
+
         tokio::spawn(offload::run(Lane::Urgent, async move {
             // A lock's holder may release it at the same time, and that comes first.
             tokio::task::yield_now().await;
-            let acquired = lock::acquire(&here, &Root::server(), request, queue).await;
-            if let Err(Ok(Acquired::Queued(place))) = tell.send(acquired)
+            let acquired = lock::acquire(&store, &Root::server(), request, queue).await;
+            if let Err(Ok(Acquired::Queued(waiter))) = sender.send(acquired)
                 && !keep_place
             {
-                give_up(here.of_cluster(), place).await;
+                dequeue_with_retries(store.of_cluster(), waiter).await;
             }
         }));
+
         let stopping = || Failure::Unavailable(Cause::Stopping.into());
-        told.await.unwrap_or_else(|_| Err(stopping().into()))
+        receiver.await.unwrap_or_else(|_| Err(stopping().into()))
     }
 }
 
 impl Drop for PendingAcquire {
     fn drop(&mut self) {
-        let Some(place) = self.place.take().filter(|_| !self.keep_place) else { return };
+        let Some(waiter) = self.place.take().filter(|_| !self.keep_place) else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(offload::run(Lane::Urgent, give_up(self.here.of_cluster(), place)));
+        runtime.spawn(offload::run(Lane::Urgent, dequeue_with_retries(self.here.of_cluster(), waiter)));
     }
 }
 
-async fn give_up(here: LocalStore, place: QueuePlace) {
+async fn dequeue_with_retries(store: LocalStore, waiter: QueuePlace) {
     for _ in 0..TRIES {
-        match lock::abandon(&here, &Root::server(), &place, here.unix_ms()).await {
+        match lock::abandon(&store, &Root::server(), &waiter, store.unix_ms()).await {
             Ok(_) => return,
-            Err(failure) => tracing::debug!(%failure, "could not give up the place of a caller who is gone"),
+            Err(failure) => {
+                tracing::debug!(%failure, "cannot remove a disconnected caller from the lock queue")
+            }
         }
         tokio::time::sleep(PAUSE).await;
     }

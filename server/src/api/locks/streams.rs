@@ -11,9 +11,9 @@ use tenure_recipes::lock::{self, AcquireProgress, AcquireState, Floor, LocksWatc
 use tenure_recipes::{Failure, Root};
 use tenure_state::Revision;
 
-use super::super::caller::Answers;
-use super::super::header::Headers;
-use super::super::reason;
+use crate::api::header::Headers;
+use crate::api::reason;
+use crate::api::streams::Answers;
 use crate::node::LocalStore;
 
 /// Maximum time between two messages of a `Follow` stream.
@@ -21,60 +21,61 @@ const PROGRESS: Duration = Duration::from_secs(10);
 
 pub fn follow(
     headers: Headers,
-    here: LocalStore,
+    store: LocalStore,
     name: String,
-    following: AcquireProgress<LocalStore>,
+    acquisition: AcquireProgress<LocalStore>,
 ) -> Answers<LockEvent> {
-    let state = Some((headers, here, name, following));
+    let state = Some((headers, store, name, acquisition));
     Box::pin(stream::unfold(state, |state| async move {
-        let (headers, here, name, mut following) = state?;
+        let (headers, store, name, mut acquisition) = state?;
         let next = tokio::select! {
             biased;
-            next = following.next() => next,
+            next = acquisition.next() => next,
             () = tokio::time::sleep(PROGRESS) => {
-                let header = header(&headers, here.revision().0);
+                let header = header(&headers, store.revision().0);
                 let progress = LockEvent { header, event: Some(Event::Progress(Progress {})) };
-                return Some((Ok(progress), Some((headers, here, name, following))));
+                return Some((Ok(progress), Some((headers, store, name, acquisition))));
             }
         };
+
         match next {
             Ok(None) => None,
             Err(failure) => Some((Err(reason::failed(failure)), None)),
-            Ok(Some((turn, revision))) => match event(&here, &name, turn).await {
+            Ok(Some((acquire_state, revision))) => match event(&store, &name, acquire_state).await {
                 Err(failure) => Some((Err(reason::failed(failure)), None)),
                 Ok(event) => {
                     let event = LockEvent { header: header(&headers, revision), event: Some(event) };
-                    Some((Ok(event), Some((headers, here, name, following))))
+                    Some((Ok(event), Some((headers, store, name, acquisition))))
                 }
             },
         }
     }))
 }
 
-async fn event(here: &LocalStore, name: &str, turn: AcquireState) -> Result<Event, Failure> {
+async fn event(store: &LocalStore, name: &str, acquire_state: AcquireState) -> Result<Event, Failure> {
     let root = Root::server();
-    Ok(match turn {
-        AcquireState::Queued(place) => {
-            let ahead = lock::ahead(here, &root, name, &place.number).await?;
-            let obstacle = Some(lock::summary(here, &root, name).await?);
+    Ok(match acquire_state {
+        AcquireState::Queued(waiter) => {
+            let ahead = lock::ahead(store, &root, name, &waiter.number).await?;
+            let obstacle = Some(lock::summary(store, &root, name).await?);
             Event::Queued(Queued { ahead, obstacle })
         }
         AcquireState::Granted(grant) => Event::Granted(grant),
-        AcquireState::ReleaseRequested(word) => Event::ReleaseRequested(word),
+        AcquireState::ReleaseRequested(notice) => Event::ReleaseRequested(notice),
         AcquireState::Ended(ended) => Event::Ended(ended),
     })
 }
 
-pub fn watch(headers: Headers, watching: LocksWatch<LocalStore>) -> Answers<WatchLocksResponse> {
-    Box::pin(stream::unfold(Some((headers, watching)), |state| async move {
-        let (headers, mut watching) = state?;
-        match watching.next().await {
+pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> Answers<WatchLocksResponse> {
+    Box::pin(stream::unfold(Some((headers, watch)), |state| async move {
+        let (headers, mut watch) = state?;
+        match watch.next().await {
             Err(failure) => Some((Err(reason::failed(failure)), None)),
-            Ok(told) => {
-                let lock::LockUpdate { locks, complete, reset, revision } = told;
-                let answer =
+            Ok(update) => {
+                let lock::LockUpdate { locks, complete, reset, revision } = update;
+                let response =
                     WatchLocksResponse { header: header(&headers, revision), locks, complete, reset };
-                Some((Ok(answer), Some((headers, watching))))
+                Some((Ok(response), Some((headers, watch))))
             }
         }
     }))
@@ -85,9 +86,10 @@ pub fn floor(headers: Headers, floor: Floor<LocalStore>) -> Answers<LockTokenFlo
         let (headers, mut floor) = state?;
         match floor.next().await {
             Err(failure) => Some((Err(reason::failed(failure)), None)),
-            Ok((least, revision)) => {
-                let answer = LockTokenFloorResponse { header: header(&headers, revision), floor: least };
-                Some((Ok(answer), Some((headers, floor))))
+            Ok((min_token, revision)) => {
+                let response =
+                    LockTokenFloorResponse { header: header(&headers, revision), floor: min_token };
+                Some((Ok(response), Some((headers, floor))))
             }
         }
     }))

@@ -64,7 +64,7 @@ fn nested_transactions_encode_like_prost() {
 }
 
 #[tokio::test]
-async fn stream_keeps_the_order_of_small_and_large_messages_until_an_error() {
+async fn stream_preserves_message_order_until_an_error() {
     let messages = [1, 10_000, 2, 5_000, 3].map(|keys| range(keys, &"value".into()));
     let expected: Vec<u8> = messages.iter().flat_map(prefixed).collect();
     let items = messages.into_iter().map(|message| match message.count {
@@ -79,7 +79,7 @@ async fn stream_keeps_the_order_of_small_and_large_messages_until_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn response_that_is_never_polled_is_freed() {
+async fn unpolled_response_is_freed() {
     let budget = Budget::new(1 << 20, 1 << 30, Responses::new(&Registry::default()));
     tokio::spawn(budget.clone().supervise());
     let value = Bytes::from(vec![7; 1_000]);

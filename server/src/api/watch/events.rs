@@ -154,9 +154,11 @@ impl Encoder {
         self.unsent.take_front(count);
 
         // Records never change, but a compaction can remove one between the passes.
-        let left =
-            self.bytes.checked_sub(frame.len() - start).filter(|left| (*left == 0) == (count == measured));
-        self.bytes = left.ok_or_else(|| {
+        let remaining = self
+            .bytes
+            .checked_sub(frame.len() - start)
+            .filter(|remaining| (*remaining == 0) == (count == measured));
+        self.bytes = remaining.ok_or_else(|| {
             Status::unavailable("tenure: previous values were compacted while they were sent; watch again")
         })?;
         Ok(())
@@ -165,16 +167,16 @@ impl Encoder {
 
 /// Converts an event. With `floors`, it includes the replaced value unless that is compacted.
 fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Result<mvccpb::Event, Status> {
-    let failed = |fatal: Fatal| status::of(fatal.into());
+    let to_status = |fatal: Fatal| status::of(fatal.into());
     let previous = match &event.previous {
         _ if floors.is_none_or(|floors| event.place.revision() <= floors.of(&event.key)) => None,
         Previous::Nothing => None,
         Previous::Record(record) => Some(record.clone()),
-        Previous::At(place) => records.record(*place).map_err(failed)?,
+        Previous::At(record_id) => records.record(*record_id).map_err(to_status)?,
     };
 
     let prev_kv = previous.map(KeyValue::decode).transpose();
-    let prev_kv = prev_kv.map_err(|error| failed(Fatal(format!("a record does not decode: {error}"))))?;
+    let prev_kv = prev_kv.map_err(|error| to_status(Fatal(format!("cannot decode a record: {error}"))))?;
     let r#type = if event.place.tombstone { EventType::Delete } else { EventType::Put };
     Ok(mvccpb::Event { r#type: r#type.into(), kv: Some(event.key_value()), prev_kv })
 }

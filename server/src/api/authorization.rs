@@ -1,5 +1,13 @@
-//! The list of callers that each method admits while authentication is on. A method that is not
-//! listed needs the role `root`. A test compares the list with all services of this port.
+//! Authorization: the callers that each method accepts while authentication is enabled. A method
+//! that is not listed requires the role `root`.
+//!
+//! Permissions for keys depend on the request. Handlers express them as [`claims`], which the
+//! node's [`Permits`] checks. Writes are checked again when they are applied.
+
+pub mod claims;
+
+use crate::node::{Error, Permits};
+use crate::transport::Caller;
 
 /// The requirement of a method on its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,10 +69,19 @@ const SERVICES_WITH_PERMISSION: &[&str] = &[
     "/tenure.v1.Sessions/",
 ];
 
-/// Returns what a method needs, given its path in the request.
+/// Checks a method's requirement, except for permissions that its handler checks.
+pub async fn check_method(authorizer: &Permits, path: &str, caller: &Caller) -> Result<(), Error> {
+    match of(path) {
+        Needs::Nothing | Needs::Permission => Ok(()),
+        Needs::User => authorizer.check(caller.author()?, |access, _| access.any_user()).await,
+        Needs::Root => authorizer.check(caller.author()?, |access, _| access.root()).await,
+    }
+}
+
+/// Returns the requirement of the method with this request path.
 pub fn of(path: &str) -> Needs {
-    let of_service = |service: &&str| path.starts_with(*service);
-    if WITH_PERMISSION.contains(&path) || SERVICES_WITH_PERMISSION.iter().any(of_service) {
+    let is_in_service = |service: &&str| path.starts_with(*service);
+    if WITH_PERMISSION.contains(&path) || SERVICES_WITH_PERMISSION.iter().any(is_in_service) {
         Needs::Permission
     } else if PUBLIC.contains(&path) {
         Needs::Nothing
@@ -82,20 +99,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lists_name_methods_that_exist() {
+    fn listed_methods_exist_and_others_require_root() {
         let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
         let methods: Vec<String> = pool
             .services()
             .flat_map(|service| service.methods().collect::<Vec<_>>())
             .map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name()))
             .collect();
-        let reflection = |path: &&&str| !path.starts_with("/grpc.reflection.");
-        for path in PUBLIC.iter().chain(FOR_USERS).chain(WITH_PERMISSION).filter(reflection) {
+
+        let has_descriptor = |path: &&&str| !path.starts_with("/grpc.reflection.");
+        for path in PUBLIC.iter().chain(FOR_USERS).chain(WITH_PERMISSION).filter(has_descriptor) {
             assert!(methods.iter().any(|method| method == path), "{path}");
         }
         for service in SERVICES_WITH_PERMISSION {
             assert!(methods.iter().any(|method| method.starts_with(service)), "{service}");
         }
+
         assert_eq!(of("/etcdserverpb.Maintenance/Snapshot"), Needs::Root);
         assert_eq!(of("/etcdserverpb.New/Method"), Needs::Root);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_proto::internal::Author;
 use tonic::{Code, Status};
 
-use super::status;
+use crate::api::status;
 use crate::credentials::{PasswordError, Passwords, Token, Tokens};
 use crate::node::{Node, View};
 use crate::raft::Unavailable;
@@ -23,7 +23,7 @@ impl Credentials {
         Credentials { passwords: Arc::new(passwords), tokens: Arc::new(tokens), view: node.view.clone() }
     }
 
-    /// Returns the content of a token for this user, if the password is right.
+    /// Returns the content of a token for this user, if the password is correct.
     pub async fn verify(&self, name: String, password: String) -> Result<Token, Status> {
         let (user, auth_revision, index) = {
             let (machine, index) = self.view.machine_with_index();
@@ -31,26 +31,30 @@ impl Credentials {
                 let text = "etcdserver: authentication is not enabled";
                 return Err(Status::new(Code::FailedPrecondition, text));
             }
+
             let user = machine.auth().user(&name);
             let user = user.map(|user| (user.password_hash.0.clone(), user.no_password));
             (user, machine.auth().revision(), index)
         };
-        if matches!(user, Some((_, true))) {
+
+        if user.as_ref().is_some_and(|(_, no_password)| *no_password) {
             return Err(Status::unknown(
                 "auth: authentication failed, password was given for no password user",
             ));
         }
+
         let hash = user.map(|(hash, _)| hash);
-        match self.passwords.verify(&name, password, hash).await.map_err(unusable)? {
-            true => Ok(Token { author: Author { user: name, auth_revision }, index }),
-            false => Err(Status::invalid_argument(
+        if !self.passwords.verify(&name, password, hash).await.map_err(unusable)? {
+            return Err(Status::invalid_argument(
                 "etcdserver: authentication failed, invalid user ID or password",
-            )),
+            ));
         }
+
+        Ok(Token { author: Author { user: name, auth_revision }, index })
     }
 }
 
-/// Returns the status for a password that cannot be hashed or compared, in etcd's words.
+/// Returns etcd's status for a password that cannot be hashed or compared.
 pub fn unusable(error: PasswordError) -> Status {
     match error {
         PasswordError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),

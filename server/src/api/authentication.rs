@@ -1,5 +1,8 @@
-//! Finds out who sends a request, and checks what the method needs. The services find the result in
-//! the request's extensions. While authentication is off, requests pass unchanged.
+//! Authentication: identifies the caller by token, password or client certificate, then has
+//! [`authorization`] check the method's requirement. Services find the caller in the request's
+//! extensions. While authentication is disabled, requests pass unchanged.
+
+pub mod login;
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -20,31 +23,23 @@ use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response
 use tonic::{Extensions, Status};
 use tower_layer::Layer;
 
-use super::login::Credentials;
-use super::needs::{self, Needs};
+pub use self::login::Credentials;
+use super::authorization::{self, Needs};
 use super::status;
 use crate::credentials::Token;
 use crate::node::{Error, Node, Permits};
 use crate::raft::Unavailable;
-use crate::transport::{Caller, ConnectionInfo, RequestOrigin};
+use crate::transport::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 
 /// Name of the metadata in which etcd's clients send their token.
 static TOKEN: HeaderName = HeaderName::from_static("token");
 const BEARER: &[u8] = b"Bearer ";
 const BASIC: &[u8] = b"Basic ";
-/// Maximum time to wait until this member knows what a token's user has seen elsewhere.
+/// Maximum time to wait until this member has applied the log index in a token.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
-/// Time for which a connection remembers the caller of its latest token. Then the token counts as
-/// used again.
+/// Time for which a connection caches its latest token. Verifying it again resets its idle timer.
 const REMEMBERED_MS: u64 = 500;
-
-/// The latest valid token of a connection.
-struct Remembered {
-    token: HeaderValue,
-    author: Arc<Author>,
-    until_ms: u64,
-}
 
 static ANONYMOUS: Author = Author { user: String::new(), auth_revision: 0 };
 
@@ -76,41 +71,41 @@ impl Identities {
     /// This is the case for nearly all requests.
     fn known(&self, request: &Request<Body>) -> Option<Caller> {
         let RequestOrigin { connection, is_audited, .. } = request.extensions().get()?;
-        if *is_audited || needs::of(request.uri().path()) != Needs::Permission {
+        if *is_audited || authorization::of(request.uri().path()) != Needs::Permission {
             return None;
         }
+
         let Some(token) = token(request.headers()) else {
             return Some(by_certificate(connection));
         };
+
         let now_ms = self.credentials.tokens.coarse_ms();
-        connection.read_note(|remembered: &Remembered| {
-            let is_current = remembered.token == *token && now_ms < remembered.until_ms;
-            is_current.then(|| Caller::User(remembered.author.clone()))
-        })
+        connection.cached_author(token, now_ms).map(Caller::User)
     }
 
     async fn identify(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Result<Caller, Status> {
-        if let Some(token) = token(headers) {
-            if let Some((name, password)) = name_and_password(token.as_bytes()) {
-                let token = self.credentials.verify(name, password).await?;
-                return Ok(Caller::User(Arc::new(token.author)));
-            }
-            let Some(content) = self.read(token).await.map_err(status::of)? else {
-                return Ok(Caller::InvalidToken);
-            };
-            let author = Arc::new(content.author.clone());
-            let until_ms = self.credentials.tokens.coarse_ms() + REMEMBERED_MS;
-            let remembered = Remembered { token: token.clone(), author: author.clone(), until_ms };
-            connection.set_note(Box::new(remembered));
-            return Ok(Caller::User(author));
+        let Some(token) = token(headers) else { return Ok(by_certificate(connection)) };
+
+        if let Some((name, password)) = name_and_password(token.as_bytes()) {
+            let token = self.credentials.verify(name, password).await?;
+            return Ok(Caller::User(Arc::new(token.author)));
         }
-        Ok(by_certificate(connection))
+
+        let Some(content) = self.read(token).await.map_err(status::of)? else {
+            return Ok(Caller::InvalidToken);
+        };
+
+        let author = Arc::new(content.author.clone());
+        let until_ms = self.credentials.tokens.coarse_ms() + REMEMBERED_MS;
+        connection.cache_token(CachedToken { token: token.clone(), author: author.clone(), until_ms });
+        Ok(Caller::User(author))
     }
 
     /// Returns the content of a valid token, once this member knows its user.
     async fn read(&self, value: &HeaderValue) -> Result<Option<Arc<Token>>, Error> {
         let text = value.as_bytes();
         let text = text.strip_prefix(BEARER).unwrap_or(text);
+
         let key = match self.permits.signing_key() {
             Some(key) => key,
             // This member may not have received the key yet.
@@ -121,24 +116,18 @@ impl Identities {
             }
         };
         let Some(token) = self.credentials.tokens.read(text, &key.0) else { return Ok(None) };
+
+        // The token may come from a member that is ahead of this one.
         if *self.applied.borrow() < token.index {
             let mut applied = self.applied.clone();
-            let reached = applied.wait_for(|at| *at >= token.index);
+            let reached = applied.wait_for(|index| *index >= token.index);
             match tokio::time::timeout(CATCH_UP_MAX, reached).await {
                 Ok(reached) => drop(reached.map_err(|_| Unavailable::Stopped)?),
                 Err(_) => return Err(Unavailable::TimedOut.into()),
             }
         }
-        Ok(Some(token))
-    }
 
-    /// Checks what the method needs, except for permissions that the method itself checks.
-    async fn check(&self, path: &str, caller: &Caller) -> Result<(), Error> {
-        match needs::of(path) {
-            Needs::Nothing | Needs::Permission => Ok(()),
-            Needs::User => self.permits.check(caller.author()?, |access, _| access.any_user()).await,
-            Needs::Root => self.permits.check(caller.author()?, |access, _| access.root()).await,
-        }
+        Ok(Some(token))
     }
 }
 
@@ -156,9 +145,9 @@ pub struct IdentityLayer {
 
 impl IdentityLayer {
     pub fn new(node: &Node, credentials: Credentials) -> IdentityLayer {
-        let permits = node.permits();
+        let authorizer = node.permits();
         let applied = node.consensus.applied();
-        IdentityLayer { identities: Arc::new(Identities { permits, credentials, applied }) }
+        IdentityLayer { identities: Arc::new(Identities { permits: authorizer, credentials, applied }) }
     }
 }
 
@@ -185,27 +174,29 @@ where
     type Error = Infallible;
     type Future = Answer<S::Future>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Answer<S::Future> {
         if !self.identities.permits.is_enabled() {
             return Answer::Direct(self.service.call(request));
         }
+
         if let Some(caller) = self.identities.known(&request) {
             request.extensions_mut().get_or_insert_default::<RequestOrigin>().caller = caller;
             return Answer::Direct(self.service.call(request));
         }
+
         let service = self.service.clone();
-        let identities = self.identities.clone();
-        Answer::Identified(Box::pin(identified(service, identities, request)))
+        let authenticator = self.identities.clone();
+        Answer::Identified(Box::pin(identified(service, authenticator, request)))
     }
 }
 
 async fn identified<S>(
     mut service: S,
-    identities: Arc<Identities>,
+    authenticator: Arc<Identities>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Infallible>
 where
@@ -214,20 +205,24 @@ where
     let (mut head, body) = request.into_parts();
     let RequestOrigin { connection, is_audited, .. } =
         head.extensions.get_or_insert_default::<RequestOrigin>().clone();
-    let caller = match identities.identify(&head.headers, &connection).await {
+
+    let caller = match authenticator.identify(&head.headers, &connection).await {
         Ok(caller) => caller,
         Err(status) => return Ok(status.into_http()),
     };
-    if let Err(error) = identities.check(head.uri.path(), &caller).await {
+
+    if let Err(error) = authorization::check_method(&authenticator.permits, head.uri.path(), &caller).await {
         let mut refusal = status::of(error).into_http();
         refusal.extensions_mut().insert(caller);
         return Ok(refusal);
     }
-    let audited = is_audited.then(|| caller.clone());
+
+    let audited_caller = is_audited.then(|| caller.clone());
     head.extensions.get_or_insert_default::<RequestOrigin>().caller = caller;
-    std::future::poll_fn(|task| service.poll_ready(task)).await?;
+    std::future::poll_fn(|context| service.poll_ready(context)).await?;
     let mut response = service.call(Request::from_parts(head, body)).await?;
-    if let Some(caller) = audited {
+
+    if let Some(caller) = audited_caller {
         response.extensions_mut().insert(caller);
     }
     Ok(response)
@@ -256,10 +251,10 @@ where
 {
     type Output = F::Output;
 
-    fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<F::Output> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         match &mut *self {
-            Answer::Direct(answer) => Pin::new(answer).poll(task),
-            Answer::Identified(answer) => answer.as_mut().poll(task),
+            Answer::Direct(future) => Pin::new(future).poll(context),
+            Answer::Identified(future) => future.as_mut().poll(context),
         }
     }
 }

@@ -15,8 +15,8 @@ use tenure_recipes::Root;
 use tenure_recipes::etcd::line;
 use tonic::Status;
 
-use super::caller::Answers;
-use super::status;
+use crate::api::status;
+use crate::api::streams::Answers;
 use crate::node::LocalStore;
 
 /// Kinds of names. Each is the first segment of its keys.
@@ -79,76 +79,78 @@ fn below(kind: &str, name: &str, write: bool) -> Claims {
     keys(Root::server().below(&[kind, name]), write)
 }
 
-fn keys((from, to): (Vec<u8>, Vec<u8>), write: bool) -> Claims {
-    let claim = KeyClaim { key: from.into(), range_end: to.into(), write };
+fn keys((start, end): (Vec<u8>, Vec<u8>), write: bool) -> Claims {
+    let claim = KeyClaim { key: start.into(), range_end: end.into(), write };
     Claims { keys: vec![claim], ..Claims::default() }
 }
 
 /// Returns the store for writes on behalf of the caller.
 pub async fn on_behalf<'a>(
-    here: &'a LocalStore,
+    store: &'a LocalStore,
     author: &Author,
     claims: Claims,
 ) -> Result<Cow<'a, LocalStore>, Status> {
-    here.on_behalf(author, claims).await.map_err(status::of)
+    store.on_behalf(author, claims).await.map_err(status::of)
 }
 
-/// Carries out a call that only reads. The permission is checked before it and again when its
+/// Runs a call that only reads. The permission is checked before it and again when its
 /// result is known, because a member that is behind catches up during the call.
 pub async fn reading<T>(
-    here: &LocalStore,
+    store: &LocalStore,
     author: &Author,
     claims: &Claims,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    here.permits().claims(author, claims).await.map_err(status::of)?;
-    let answer = call.await?;
-    here.permits().claims(author, claims).await.map_err(status::of)?;
-    Ok(answer)
+    store.permits().claims(author, claims).await.map_err(status::of)?;
+    let response = call.await?;
+    store.permits().claims(author, claims).await.map_err(status::of)?;
+    Ok(response)
 }
 
-/// Carries out a call that may wait for a long time. It ends with an error once the caller has lost
+/// Runs a call that may wait for a long time. It ends with an error once the caller has lost
 /// the permission.
 pub async fn while_permitted<T>(
-    here: &LocalStore,
+    store: &LocalStore,
     author: &Author,
     claims: &Claims,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     tokio::select! {
         biased;
-        denied = denial(here, author, claims) => Err(denied),
-        answer = call => answer,
+        denied = denial(store, author, claims) => Err(denied),
+        response = call => response,
     }
 }
 
-/// Passes a stream's responses on until the caller loses the permission.
+/// Forwards a stream's responses until the caller loses the permission.
 pub fn stream_while_permitted<T: Send + 'static>(
-    here: &LocalStore,
+    store: &LocalStore,
     author: Author,
     claims: Claims,
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> Answers<T> {
-    let here = here.clone();
-    let denied = Box::pin(async move { denial(&here, &author, &claims).await });
-    let state = Some((Box::pin(answers), denied));
+    let store = store.clone();
+    let denied = Box::pin(async move { denial(&store, &author, &claims).await });
+
+    let state = Some((Box::pin(responses), denied));
     Box::pin(stream::unfold(state, |state| async move {
-        let (mut answers, mut denied) = state?;
+        let (mut responses, mut denied) = state?;
         tokio::select! {
             biased;
             status = &mut denied => Some((Err(status), None)),
-            answer = answers.next() => Some((answer?, Some((answers, denied)))),
+            response = responses.next() => Some((response?, Some((responses, denied)))),
         }
     }))
 }
 
 /// Waits until a change of users or roles takes the permission away, and returns the refusal.
-async fn denial(here: &LocalStore, author: &Author, claims: &Claims) -> Status {
-    let mut changes = here.auth_changes();
+async fn denial(store: &LocalStore, author: &Author, claims: &Claims) -> Status {
+    let mut changes = store.auth_changes();
     loop {
-        if let Err(error) = here.permits().claims(author, claims).await {
+        if let Err(error) = store.permits().claims(author, claims).await {
             return status::of(error);
         }
+
         if changes.changed().await.is_err() {
             // The member is stopping, which ends its calls elsewhere.
             return std::future::pending().await;

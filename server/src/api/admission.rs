@@ -1,0 +1,242 @@
+//! Rejects calls that this member must not serve: any call on a learner, a call that requires a
+//! leader while there is none, and a call with an invalid API version.
+//!
+//! [`Admission`] wraps all services of the client port, behind the gateway. It checks every method
+//! unless [`check`] lists an exception.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use http_body_util::{BodyExt, Limited};
+use prost_reflect::DescriptorPool;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::metadata::MetadataMap;
+
+use super::header::Headers;
+use crate::on_demand::OnDemand;
+use crate::transport::Services;
+
+// Static, because parsing a name costs more than looking it up.
+static API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+/// The services of the client port, behind the admission check.
+#[derive(Clone)]
+pub struct Admission {
+    services: Services,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    headers: Headers,
+    message_bytes_max: usize,
+    /// Maps the path of each method to whether its request is a stream.
+    client_streaming: OnDemand<BTreeMap<String, bool>>,
+}
+
+impl Admission {
+    pub(super) fn new(services: Services, headers: Headers, message_bytes_max: usize) -> Admission {
+        let client_streaming = OnDemand::new(client_streaming_by_path);
+        Admission { services, shared: Arc::new(Shared { headers, message_bytes_max, client_streaming }) }
+    }
+
+    async fn reject(mut self, request: Request<Body>, status: Status) -> Result<Response<Body>, Infallible> {
+        let client_streaming = self.shared.client_streaming.get().await;
+        let Some(&is_stream) = client_streaming.get(request.uri().path()) else {
+            // No handler exists. Clients detect missing features by the status `Unimplemented`.
+            return self.services.call(request).await;
+        };
+
+        // The audit log records a request only if it was read. A stream may never end.
+        if !is_stream {
+            let mut body = Limited::new(request.into_body(), self.shared.message_bytes_max);
+            while let Some(Ok(_)) = body.frame().await {}
+        }
+
+        Ok(status.into_http())
+    }
+}
+
+impl Service<Request<Body>> for Admission {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<Body>, Infallible>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.services.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        match check(request.uri().path(), request.headers(), &self.shared.headers) {
+            Ok(()) => self.services.call(request),
+            Err(status) => Box::pin(self.clone().reject(request, status)),
+        }
+    }
+}
+
+fn check(path: &str, metadata: &HeaderMap, headers: &Headers) -> Result<(), Status> {
+    match path {
+        // The result depends on the message, so the handler calls `check_range`.
+        "/etcdserverpb.KV/Range" => Ok(()),
+
+        // Always served.
+        "/etcdserverpb.Auth/AuthStatus" => Ok(()),
+        _ if path.starts_with("/grpc.health.") || path.starts_with("/grpc.reflection.") => Ok(()),
+
+        // Served by learners too.
+        "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Maintenance/Snapshot" => {
+            check_metadata(metadata, headers)
+        }
+
+        _ => {
+            check_voter(headers)?;
+            check_metadata(metadata, headers)
+        }
+    }
+}
+
+/// Checks a `Range` call. A learner serves it only if it is serializable.
+pub fn check_range(metadata: &HeaderMap, headers: &Headers, serializable: bool) -> Result<(), Status> {
+    if !serializable {
+        check_voter(headers)?;
+    }
+    check_metadata(metadata, headers)
+}
+
+fn check_voter(headers: &Headers) -> Result<(), Status> {
+    if headers.is_learner() {
+        return Err(Status::failed_precondition("etcdserver: rpc not supported for learner"));
+    }
+    Ok(())
+}
+
+fn check_metadata(metadata: &HeaderMap, headers: &Headers) -> Result<(), Status> {
+    if let Some(version) = metadata.get(&API_VERSION)
+        && std::str::from_utf8(version.as_bytes()).is_err()
+    {
+        return Err(Status::invalid_argument("etcdserver: invalid client api version"));
+    }
+
+    if has_leader_flag(metadata) && headers.leadership().lost {
+        return Err(no_leader());
+    }
+    Ok(())
+}
+
+/// Returns whether the call must fail while this member has no leader.
+pub fn requires_leader(metadata: &MetadataMap) -> bool {
+    has_leader_flag(metadata.as_ref())
+}
+
+fn has_leader_flag(metadata: &HeaderMap) -> bool {
+    metadata.get(&HAS_LEADER).is_some_and(|value| value == "true")
+}
+
+pub fn no_leader() -> Status {
+    Status::unavailable("etcdserver: no leader")
+}
+
+fn client_streaming_by_path() -> BTreeMap<String, bool> {
+    let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
+
+    let mut methods = BTreeMap::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            methods.insert(path, method.is_client_streaming());
+        }
+    }
+    methods
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{StreamExt, stream};
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use tokio::sync::{oneshot, watch};
+    use tonic::Code;
+
+    use super::*;
+    use crate::raft::Leadership;
+
+    fn leaderless_member(is_learner: bool) -> Headers {
+        let (_, leadership) = watch::channel(Leadership { lost: true, ..Leadership::default() });
+        Headers::new(1, 1, leadership, Arc::new(is_learner.into()))
+    }
+
+    /// Returns the admitted methods, except those of gRPC's own services.
+    fn admitted_methods(metadata: &HeaderMap, headers: &Headers) -> Vec<String> {
+        let paths = client_streaming_by_path().into_keys().filter(|path| !path.starts_with("/grpc."));
+        paths.filter(|path| check(path, metadata, headers).is_ok()).collect()
+    }
+
+    async fn call_learner(path: &str, body: Body) -> Code {
+        let mut admission = Admission::new(Services::new([]), leaderless_member(true), 1_024);
+        let response = admission.call(Request::post(path).body(body).unwrap()).await.unwrap();
+        Status::from_header_map(response.headers()).unwrap().code()
+    }
+
+    #[test]
+    fn learner_admits_only_the_listed_methods() {
+        let learner = leaderless_member(true);
+        let metadata = HeaderMap::new();
+
+        assert_eq!(
+            admitted_methods(&metadata, &learner),
+            [
+                "/etcdserverpb.Auth/AuthStatus",
+                "/etcdserverpb.KV/Range",
+                "/etcdserverpb.Maintenance/Snapshot",
+                "/etcdserverpb.Maintenance/Status"
+            ]
+        );
+        assert!(check("/grpc.health.v1.Health/Check", &metadata, &learner).is_ok());
+        assert!(check_range(&metadata, &learner, true).is_ok());
+        assert!(check_range(&metadata, &learner, false).is_err());
+    }
+
+    #[test]
+    fn call_that_requires_a_leader_fails_without_one() {
+        let voter = leaderless_member(false);
+        let metadata = HeaderMap::from_iter([(HAS_LEADER.clone(), "true".parse().unwrap())]);
+
+        assert_eq!(
+            admitted_methods(&metadata, &voter),
+            ["/etcdserverpb.Auth/AuthStatus", "/etcdserverpb.KV/Range"]
+        );
+        assert!(check_range(&metadata, &voter, true).is_err());
+        assert!(check("/etcdserverpb.KV/Put", &HeaderMap::new(), &voter).is_ok());
+    }
+
+    #[tokio::test]
+    async fn rejected_unary_request_is_read_for_the_audit_log() {
+        let (sender, mut was_read) = oneshot::channel();
+        let frames = stream::once(async move {
+            sender.send(()).unwrap();
+            Ok::<_, Status>(Frame::data(bytes::Bytes::from_static(&[0; 5])))
+        });
+
+        let code = call_learner("/etcdserverpb.KV/Put", Body::new(StreamBody::new(frames.boxed()))).await;
+
+        assert_eq!(code, Code::FailedPrecondition);
+        assert!(was_read.try_recv().is_ok());
+    }
+
+    #[tokio::test]
+    async fn stream_is_rejected_before_its_first_message() {
+        let frames = stream::pending::<Result<Frame<bytes::Bytes>, Status>>();
+        let code = call_learner("/etcdserverpb.Watch/Watch", Body::new(StreamBody::new(frames))).await;
+        assert_eq!(code, Code::FailedPrecondition);
+    }
+
+    #[tokio::test]
+    async fn unknown_method_is_unimplemented_on_a_learner() {
+        assert_eq!(call_learner("/etcdserverpb.KV/Unknown", Body::empty()).await, Code::Unimplemented);
+    }
+}

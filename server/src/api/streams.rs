@@ -1,0 +1,58 @@
+//! Adapters that end response streams when the member stops or has no leader.
+
+use std::pin::Pin;
+
+use futures::{Stream, StreamExt, stream};
+use tokio::sync::watch::Receiver;
+use tonic::Status;
+
+use super::admission::no_leader;
+use super::header::Headers;
+
+pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// Forwards a stream's responses. If its caller requires a leader, the stream ends with an error
+/// once there has been none for too long.
+pub fn while_led<T: Send + 'static>(
+    requires_leader: bool,
+    headers: &Headers,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> Answers<T> {
+    let responses: Answers<T> = Box::pin(responses);
+    if !requires_leader {
+        return responses;
+    }
+
+    let leader_lost = Box::pin(headers.long_lost());
+    Box::pin(stream::unfold(Some((responses, leader_lost)), |state| async move {
+        let (mut responses, mut leader_lost) = state?;
+        tokio::select! {
+            biased;
+            response = responses.next() => Some((response?, Some((responses, leader_lost)))),
+            () = &mut leader_lost => Some((Err(no_leader()), None)),
+        }
+    }))
+}
+
+/// Forwards the responses of a stream that would never end by itself. When the member stops, the
+/// stream ends with the status `stopped`. Without a status, the client could take the end of the
+/// stream for the response to its last request.
+pub fn until_stopped<T: Send + 'static>(
+    stopping: &Receiver<bool>,
+    stopped: Status,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> Answers<T> {
+    let mut stopping = stopping.clone();
+    // An error means that the sender is gone, so the member stops too.
+    let stop = Box::pin(async move { drop(stopping.wait_for(|stop| *stop).await) });
+
+    let responses = Box::pin(responses);
+    Box::pin(stream::unfold(Some((responses, stop, stopped)), |state| async move {
+        let (mut responses, mut stop, stopped) = state?;
+        tokio::select! {
+            biased;
+            () = &mut stop => Some((Err(stopped), None)),
+            response = responses.next() => Some((response?, Some((responses, stop, stopped)))),
+        }
+    }))
+}
