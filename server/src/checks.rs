@@ -4,9 +4,9 @@
 //!
 //! | file       | content                                                                            |
 //! |------------|------------------------------------------------------------------------------------|
-//! | `schedule` | which instance is checked next and by whom, and what the answers mean; pure        |
+//! | `schedule` | which instance is checked next and by which member; evaluates results; pure        |
 //! | `leader`   | runs the schedule while this member leads                                          |
-//! | `results`  | the latest results, for whoever asks this member                                   |
+//! | `results`  | the latest results, available on every member                                      |
 //! | `service`  | connects to instances, for whichever member leads                                  |
 //!
 //! A new leader starts a new schedule. Instances keep their health until it has results.
@@ -48,6 +48,7 @@ impl Checks {
             leadership,
             checker: checker.clone(),
         };
+
         Checks { leader, checker }
     }
 

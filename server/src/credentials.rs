@@ -1,11 +1,10 @@
-//! Passwords and tokens of users. Which user may do what is part of the replicated state, and not
-//! known here.
+//! Passwords and tokens of users. Permissions are part of the replicated state.
 //!
 //! | file        | content                                                    |
 //! |-------------|------------------------------------------------------------|
 //! | `passwords` | hashes and compares passwords on threads of their own      |
-//! | `tokens`    | signs and verifies the tokens that a login gives           |
-//! | `jwt`       | JSON Web Tokens, if the flags ask for them                 |
+//! | `tokens`    | signs and verifies authentication tokens                   |
+//! | `jwt`       | JSON Web Tokens, if configured                             |
 
 mod jwt;
 mod passwords;

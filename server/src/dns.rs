@@ -1,18 +1,18 @@
-//! A DNS server for services and leaders, for programs that know nothing of Tenure. Every member
+//! A DNS server for services and leaders, for clients that know nothing of Tenure. Every member
 //! answers from its own state, without a quorum too. It answers for its own domain only and asks no
 //! other server.
 //!
 //! | file        | content                                                     |
 //! |-------------|-------------------------------------------------------------|
-//! | `names`     | what a name asks for                                        |
+//! | `names`     | parses query names                                          |
 //! | `directory` | finds instances and leaders                                 |
 //! | `answers`   | chooses records and their order                             |
-//! | `message`   | the format of questions and answers                         |
+//! | `message`   | the format of queries and responses                         |
 //!
 //! | queue                | bound                                                       |
 //! |----------------------|-------------------------------------------------------------|
-//! | UDP questions        | [`UDP_QUERIES_MAX`] in progress, then the socket's buffer   |
-//! | TCP connections      | [`CONNECTIONS_MAX`], each with one question at a time       |
+//! | UDP queries          | [`UDP_QUERIES_MAX`] in progress, then the socket's buffer   |
+//! | TCP connections      | [`CONNECTIONS_MAX`], each with one query at a time          |
 
 mod answers;
 mod directory;
@@ -43,17 +43,17 @@ use directory::{Directory, Place};
 use message::{Answer, Code, NS, Owner, Question, SOA, Section, TXT, name, texts};
 use names::Wanted;
 
-/// Time that clients may keep an answer about a service, in seconds.
+/// Time that clients may cache an answer about a service, in seconds.
 const SERVICE_TTL_S: u32 = 5;
-/// Time that clients may keep a leader's address, or the answer that a name does not exist, in seconds.
+/// TTL of a leader's address and of negative responses, in seconds.
 const LEADER_TTL_S: u32 = 1;
 
 const CONNECTIONS_MAX: usize = 100;
 /// Maximum number of UDP queries in progress, so that one for a large service delays no other.
 const UDP_QUERIES_MAX: usize = 256;
-/// Maximum time between two questions of a connection.
+/// Maximum time between two queries of a connection.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// Maximum size of a question. Longer ones are none.
+/// Maximum size of a query in bytes.
 const QUESTION_BYTES_MAX: usize = 4_096;
 /// Pause after a failed `accept` or `recv`, for example while there are no file descriptors.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
@@ -112,15 +112,15 @@ impl Dns {
             dice: Mutex::new(Dice::from_system()),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             metrics: Metrics {
-                answers: counter("tenure_dns_answers_total", "Answers to questions over DNS."),
+                answers: counter("tenure_dns_answers_total", "DNS queries received."),
                 cut: counter(
                     "tenure_dns_answers_cut_total",
-                    "Answers over DNS that had no room for all records, even over TCP.",
+                    "DNS responses that were truncated even over TCP.",
                 ),
                 age: registry.gauge(
                     (
                         "tenure_dns_age_seconds",
-                        "How long ago this member lost its leader: so old answers over DNS may be.",
+                        "Time since this member lost its leader, which bounds the staleness of DNS responses.",
                     ),
                     &[],
                 ),
@@ -128,11 +128,16 @@ impl Dns {
         }
     }
 
-    /// Answers questions at these addresses until this future is dropped.
-    pub async fn serve(self: Arc<Dns>, doors: Vec<Door>) {
-        let serve = |door: Door| futures::future::join(self.serve_udp(door.udp), self.serve_tcp(door.tcp));
-        futures::future::join(self.follow_leader(), futures::future::join_all(doors.into_iter().map(serve)))
-            .await;
+    /// Answers queries at these addresses until this future is dropped.
+    pub async fn serve(self: Arc<Dns>, listeners: Vec<Door>) {
+        let serve = |listener: Door| {
+            futures::future::join(self.serve_udp(listener.udp), self.serve_tcp(listener.tcp))
+        };
+        futures::future::join(
+            self.follow_leader(),
+            futures::future::join_all(listeners.into_iter().map(serve)),
+        )
+        .await;
     }
 
     async fn serve_udp(self: &Arc<Dns>, socket: UdpSocket) {
@@ -149,9 +154,9 @@ impl Dns {
         });
 
         let respond = |(packet, client)| async move {
-            if let Some(answer) = self.answer_as_job(packet, Answer::over_udp).await {
-                // A client that is gone asks again, or does not care.
-                let _ = socket.send_to(&answer, client).await;
+            if let Some(response) = self.answer_as_job(packet, Answer::over_udp).await {
+                // A client retries if the response is lost.
+                let _ = socket.send_to(&response, client).await;
             }
         };
         queries.for_each_concurrent(UDP_QUERIES_MAX, respond).await;
@@ -163,12 +168,12 @@ impl Dns {
             match listener.accept().await {
                 Ok((socket, _)) => {
                     while clients.try_join_next().is_some() {}
-                    if let Ok(place) = self.connections.clone().try_acquire_owned() {
+                    if let Ok(permit) = self.connections.clone().try_acquire_owned() {
                         let dns = self.clone();
                         clients.spawn(async move {
                             // An error means that the client has left.
                             let _ = dns.converse(socket).await;
-                            drop(place);
+                            drop(permit);
                         });
                     }
                 }
@@ -177,10 +182,10 @@ impl Dns {
         }
     }
 
-    /// Answers a connection's questions, each of which comes after its length.
+    /// Serves the length-prefixed queries of a TCP connection.
     async fn converse(self: &Arc<Dns>, mut socket: TcpStream) -> io::Result<()> {
         loop {
-            let question = async {
+            let read_query = async {
                 let length = usize::from(socket.read_u16().await?);
                 if length > QUESTION_BYTES_MAX {
                     return Err(io::ErrorKind::InvalidData.into());
@@ -189,10 +194,11 @@ impl Dns {
                 socket.read_exact(&mut packet).await?;
                 Ok::<_, io::Error>(packet)
             };
-            let packet = tokio::time::timeout(IDLE_MAX, question).await??;
-            let Some(answer) = self.answer_as_job(packet, Answer::over_tcp).await else { return Ok(()) };
-            let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-            let message = [&length.to_be_bytes()[..], &answer].concat();
+            let packet = tokio::time::timeout(IDLE_MAX, read_query).await??;
+
+            let Some(response) = self.answer_as_job(packet, Answer::over_tcp).await else { return Ok(()) };
+            let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+            let message = [&length.to_be_bytes()[..], &response].concat();
             tokio::time::timeout(IDLE_MAX, socket.write_all(&message)).await??;
             tokio::task::yield_now().await;
         }
@@ -201,71 +207,75 @@ impl Dns {
     async fn answer_as_job(
         self: &Arc<Dns>,
         packet: Vec<u8>,
-        begin: fn(&Question) -> Answer,
+        new_response: fn(&Question) -> Answer,
     ) -> Option<Vec<u8>> {
         let dns = self.clone();
-        offload::run(Lane::Bulk, async move { dns.answer(&packet, begin).await }).await
+        offload::run(Lane::Bulk, async move { dns.answer(&packet, new_response).await }).await
     }
 
-    /// Returns the answer to a packet, or `None` if it deserves none.
-    async fn answer(&self, packet: &[u8], begin: fn(&Question) -> Answer) -> Option<Vec<u8>> {
+    /// Returns the response to a packet, or `None` if the packet is ignored.
+    async fn answer(&self, packet: &[u8], new_response: fn(&Question) -> Answer) -> Option<Vec<u8>> {
         self.metrics.answers.increment(1);
-        let question = match message::read(packet) {
-            Ok(question) => question,
-            Err(refusal) => return refusal,
+        let query = match message::read(packet) {
+            Ok(query) => query,
+            Err(error_response) => return error_response,
         };
-        let mut answer = begin(&question);
+
+        let mut response = new_response(&query);
         let domain = &self.settings.domain;
-        let Some(wanted) = names::wanted(&question.labels, domain) else {
-            return Some(answer.finish(Code::Refused, false));
+        let Some(subject) = names::wanted(&query.labels, domain) else {
+            return Some(response.finish(Code::Refused, false));
         };
         if !*self.ready.borrow() {
-            return Some(answer.finish(Code::Failed, false));
+            return Some(response.finish(Code::Failed, false));
         }
-        let (code, is_cut) = match wanted {
-            Wanted::Domain => (Code::Done, self.write_domain(&mut answer, &question)),
-            Wanted::Members => (Code::Done, write_hosts(&mut answer, &question, &self.members(), domain)),
-            Wanted::Address(address) => (Code::Done, write_hosts(&mut answer, &question, &[address], domain)),
+
+        let (code, is_truncated) = match subject {
+            Wanted::Domain => (Code::Done, self.write_domain(&mut response, &query)),
+            Wanted::Members => (Code::Done, write_hosts(&mut response, &query, &self.members(), domain)),
+            Wanted::Address(address) => (Code::Done, write_hosts(&mut response, &query, &[address], domain)),
             Wanted::Nothing => (Code::Unknown, false),
-            Wanted::Service(_) | Wanted::Leader(_) => match self.find(&wanted).await {
-                Ok(Some((places, ttl_s))) => {
-                    (Code::Done, answers::write(&mut answer, &question, &places, domain, ttl_s))
+            Wanted::Service(_) | Wanted::Leader(_) => match self.find(&subject).await {
+                Ok(Some((targets, ttl_s))) => {
+                    (Code::Done, answers::write(&mut response, &query, &targets, domain, ttl_s))
                 }
                 Ok(None) => (Code::Unknown, false),
-                Err(why) => {
-                    tracing::debug!("a question over DNS could not be answered: {why}");
-                    return Some(answer.finish(Code::Failed, false));
+                Err(error) => {
+                    tracing::debug!("cannot resolve a DNS query: {error}");
+                    return Some(response.finish(Code::Failed, false));
                 }
             },
         };
-        if is_cut && answer.is_over_tcp() {
+
+        if is_truncated && response.is_over_tcp() {
             self.metrics.cut.increment(1);
         }
-        if answer.is_empty() && !is_cut {
-            // Says how long clients may keep that there is nothing.
-            let owner = question.parent(question.labels.len() - domain.len());
-            let _ = answer.push(Section::Authorities, owner, SOA, LEADER_TTL_S, &self.authority());
+        if response.is_empty() && !is_truncated {
+            // The SOA record sets the TTL for negative caching.
+            let owner = query.parent(query.labels.len() - domain.len());
+            let _ = response.push(Section::Authorities, owner, SOA, LEADER_TTL_S, &self.authority());
         }
-        Some(answer.finish(code, is_cut))
+        Some(response.finish(code, is_truncated))
     }
 
-    /// Finds the places that a name stands for, and how long clients may keep them. Returns `None` if
-    /// there is no such service or election, or if it is not to be seen.
-    async fn find(&self, wanted: &Wanted) -> Result<Option<(Vec<Place>, u32)>, tenure_recipes::Error> {
-        let asks_for_logins = self.view.auth_enabled();
-        let is_visible = |name: &str| self.settings.names.show(name, asks_for_logins);
-        match wanted {
+    /// Resolves a name to its targets and their TTL. Returns `None` if the service or election does
+    /// not exist or is hidden.
+    async fn find(&self, subject: &Wanted) -> Result<Option<(Vec<Place>, u32)>, tenure_recipes::Error> {
+        let auth_enabled = self.view.auth_enabled();
+        let is_visible = |name: &str| self.settings.names.show(name, auth_enabled);
+
+        match subject {
             Wanted::Leader(election) if is_visible(election) => {
                 let found = self.directory.leader(election).await?;
-                Ok(found.map(|place| (place.into_iter().collect(), LEADER_TTL_S)))
+                Ok(found.map(|target| (target.into_iter().collect(), LEADER_TTL_S)))
             }
             Wanted::Service(selections) => {
                 for selection in selections.iter().filter(|selection| is_visible(&selection.service)) {
-                    if let Some(mut places) = self.directory.service(selection).await? {
+                    if let Some(mut targets) = self.directory.service(selection).await? {
                         // The shared generator is not locked during a long shuffle.
-                        let mut dice = Dice::seeded(self.dice.lock().number());
-                        answers::shuffle(&mut places, &mut dice);
-                        return Ok(Some((places, SERVICE_TTL_S)));
+                        let mut rng = Dice::seeded(self.dice.lock().number());
+                        answers::shuffle(&mut targets, &mut rng);
+                        return Ok(Some((targets, SERVICE_TTL_S)));
                     }
                 }
                 Ok(None)
@@ -274,15 +284,15 @@ impl Dns {
         }
     }
 
-    /// Writes what is asked of the domain itself: its authority, its servers, or the age of answers.
-    fn write_domain(&self, answer: &mut Answer, question: &Question) -> bool {
-        let data = match question.kind {
+    /// Writes the SOA, NS or TXT record of the zone apex. Returns whether it was truncated.
+    fn write_domain(&self, response: &mut Answer, query: &Question) -> bool {
+        let data = match query.kind {
             SOA => self.authority(),
             NS => self.name_of("ns"),
             TXT => texts([format!("age_s={}", self.age_s()).as_str()]),
             _ => return false,
         };
-        answer.push(Section::Answers, Owner::Question, question.kind, LEADER_TTL_S, &data).is_none()
+        response.push(Section::Answers, Owner::Question, query.kind, LEADER_TTL_S, &data).is_none()
     }
 
     fn name_of(&self, label: &str) -> Vec<u8> {
@@ -297,12 +307,13 @@ impl Dns {
         let retry = 10;
         let expire = 3_600;
         let numbers = [serial, refresh, retry, expire, LEADER_TTL_S];
+
         let mut data = [self.name_of("ns"), self.name_of("hostmaster")].concat();
         data.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
         data
     }
 
-    /// Returns the addresses of the members, as far as clients call them by address.
+    /// Returns the IP addresses in the members' client URLs.
     fn members(&self) -> Vec<IpAddr> {
         let machine = self.view.machine();
         let urls = machine.members().iter().flat_map(|member| &member.client_urls);
@@ -315,7 +326,7 @@ impl Dns {
 
     /// Notes since when this member has had no leader.
     async fn follow_leader(&self) {
-        const LOOK: Duration = Duration::from_secs(1);
+        const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
         let mut leadership = self.leadership.clone();
         loop {
             let is_lost = leadership.borrow_and_update().lost;
@@ -324,20 +335,21 @@ impl Dns {
                 *since = is_lost.then(|| since.unwrap_or_else(|| self.clock.now_ms()));
             }
             self.metrics.age.set(self.age_s() as f64);
+
             // An error means that the member is stopping.
-            let _ = tokio::time::timeout(LOOK, leadership.changed()).await;
+            let _ = tokio::time::timeout(UPDATE_INTERVAL, leadership.changed()).await;
         }
     }
 }
 
 /// Writes the addresses of a host.
-fn write_hosts(answer: &mut Answer, question: &Question, addresses: &[IpAddr], domain: &[String]) -> bool {
+fn write_hosts(response: &mut Answer, query: &Question, addresses: &[IpAddr], domain: &[String]) -> bool {
     let host = |address: &IpAddr| Place {
         host: directory::Host::Address(*address),
         port: 0,
         weight: 1,
         texts: Vec::new(),
     };
-    let places: Vec<Place> = addresses.iter().map(host).collect();
-    answers::write(answer, question, &places, domain, SERVICE_TTL_S)
+    let targets: Vec<Place> = addresses.iter().map(host).collect();
+    answers::write(response, query, &targets, domain, SERVICE_TTL_S)
 }

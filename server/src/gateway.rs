@@ -12,8 +12,8 @@
 //! | `text`       | reads a response's body as pieces of JSON                                  |
 //! | `split`      | splits a body into JSON objects                                            |
 //! | `frames`     | adds and removes gRPC's message framing                                    |
-//! | `call`       | carries out one call: request, response, error                             |
-//! | `refusal`    | converts a gRPC status to an HTTP status and a body                        |
+//! | `call`       | executes one call: request, response, error                                |
+//! | `errors`     | converts a gRPC status to an HTTP status and a body                        |
 //! | `unknown`    | reports request fields that the message does not have                      |
 //! | `websocket`  | carries a call's messages over a WebSocket                                 |
 //! | `keys`       | reads and writes single keys with GET and PUT                              |
@@ -21,7 +21,7 @@
 //! | `stored`     | the types of the values of the server's own keys                           |
 //! | `prometheus` | serves the registry in the format of Prometheus' `http_sd`                 |
 //! | `pages`      | serves `/version`, `/health`, `/livez`, `/readyz` and `/metrics`           |
-//! | `alone`      | serves those pages at an address of their own                              |
+//! | `monitoring` | serves those pages at an address of their own                               |
 
 mod alone;
 mod call;
@@ -129,14 +129,15 @@ impl<S: GrpcRoutes> Service<Request<Body>> for Gateway<S> {
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(task)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
             return Box::pin(self.service.call(request));
         }
+
         let shared = self.shared.clone();
         let service = self.service.clone();
         Box::pin(async move { Ok(answer(&shared, service, request).await) })
@@ -144,22 +145,26 @@ impl<S: GrpcRoutes> Service<Request<Body>> for Gateway<S> {
 }
 
 fn is_grpc(request: &Request<Body>) -> bool {
-    let told = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-    told.is_some_and(|told| told.starts_with(b"application/grpc"))
+    let content_type = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    content_type.is_some_and(|content_type| content_type.starts_with(b"application/grpc"))
 }
 
 async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
     if !shared.http.hosts.allow(host(&request)) {
         return unknown_host(host(&request));
     }
+
     let origin = request.headers().get(ORIGIN).cloned();
     if let Some(origin) = &origin {
-        let page = String::from_utf8_lossy(origin.as_bytes());
+        let origin_text = String::from_utf8_lossy(origin.as_bytes());
         let host = host(&request);
-        if !shared.http.allows_origin(&page, host) && !console::is_of_member(shared, &page, host) {
+        if !shared.http.allows_origin(&origin_text, host)
+            && !console::is_of_member(shared, &origin_text, host)
+        {
             return foreign_page(origin);
         }
     }
+
     let is_key = shared.http.gateway
         && request.uri().path().starts_with(keys::PATH)
         && request.method() != Method::POST;
@@ -167,6 +172,7 @@ async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
     if (is_key || is_console) && !shared.http.is_known(host(&request)) {
         return unknown_host(host(&request));
     }
+
     // Cloned, because the search for the route waits, and must not borrow the request then.
     let uri = request.uri().clone();
     let mut response = if request.method() == Method::OPTIONS {
@@ -198,9 +204,10 @@ async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         }
         shared.pages.answer(&head.method, &head.uri).await
     };
+
     if let Some(origin) = origin {
-        let all = shared.http.origins == Origins::All;
-        allow_origin(&mut response, if all { HeaderValue::from_static("*") } else { origin });
+        let allows_all = shared.http.origins == Origins::All;
+        allow_origin(&mut response, if allows_all { HeaderValue::from_static("*") } else { origin });
     }
     response
 }
@@ -219,23 +226,22 @@ impl Shared {
 /// Returns the host that a request is addressed to, possibly with a port, or an empty text if it
 /// names none.
 fn host(request: &Request<Body>) -> &str {
-    let told = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    told.or_else(|| request.uri().authority().map(Authority::as_str)).unwrap_or_default()
+    let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+    header.or_else(|| request.uri().authority().map(Authority::as_str)).unwrap_or_default()
 }
 
 /// Returns status 421 like etcd, and a text that tells the operator what to do.
 fn unknown_host(host: &str) -> Response<Body> {
-    let text = format!(
-        "this member does not answer under the host name {host:?}; call it by a name in --host-whitelist, or add this one there\n"
-    );
+    let text =
+        format!("host name {host:?} is not allowed; use a name in --host-whitelist, or add this one to it\n");
     plain(StatusCode::MISDIRECTED_REQUEST, text)
 }
 
 /// Returns the response to a request from a web page of an origin that is not allowed.
 fn foreign_page(origin: &HeaderValue) -> Response<Body> {
     let text = format!(
-        "this member carries out no requests of web pages from {origin:?}; if you trust that site, list it in --cors (--cors=* allows \
-         every site that a user of this network visits to change data)\n"
+        "cross-origin requests from {origin:?} are not allowed; if you trust that site, add it to --cors \
+         (--cors=* lets any site that a user on this network visits change data)\n"
     );
     plain(StatusCode::FORBIDDEN, text)
 }
@@ -253,6 +259,7 @@ fn allow_origin(response: &mut Response<Body>, origin: HeaderValue) {
     for (name, value) in allowed {
         response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
+
     if origin != "*" {
         // Keeps caches from serving one origin's response to another.
         response.headers_mut().insert(VARY, HeaderValue::from_static("origin"));

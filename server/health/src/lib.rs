@@ -1,4 +1,4 @@
-//! Checks the health of a program at its address. The members use this for remote instances, and
+//! Checks the health of an application at its address. The members use this for remote instances, and
 //! `tenure register` for the command that it runs.
 
 use std::error::Error;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tonic::codegen::http::StatusCode;
 use tonic::transport::Endpoint;
 
-/// Maximum size of what is read of an HTTP response, and of a gRPC response, in bytes.
+/// Maximum number of bytes read from an HTTP or gRPC response.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
 
 /// The result of one check, with the reason unless it passed.
@@ -35,7 +35,7 @@ impl Verdict {
 
 /// Parses `http:/PATH`, `tcp`, `grpc` or `grpc:SERVICE`. Returns `None` for any other text.
 pub fn parse(text: &str) -> Option<Question> {
-    match text.split_once(':').map_or((text, ""), |(kind, rest)| (kind, rest)) {
+    match text.split_once(':').unwrap_or((text, "")) {
         ("http", path) if path.starts_with('/') => Some(Question::Http(path.to_owned())),
         ("tcp", "") => Some(Question::Tcp(true)),
         ("grpc", service) => Some(Question::Grpc(service.to_owned())),
@@ -43,9 +43,9 @@ pub fn parse(text: &str) -> Option<Question> {
     }
 }
 
-/// Writes a question in the form that [`parse`] reads.
-pub fn show(question: &Question) -> String {
-    match question {
+/// Formats a check in the syntax that [`parse`] accepts.
+pub fn show(kind: &Question) -> String {
+    match kind {
         Question::Http(path) => format!("http:{path}"),
         Question::Tcp(_) => "tcp".to_owned(),
         Question::Grpc(service) if service.is_empty() => "grpc".to_owned(),
@@ -53,25 +53,25 @@ pub fn show(question: &Question) -> String {
     }
 }
 
-/// Asks the program at the first of these addresses that accepts a connection. They have the same
+/// Runs a check against the first of these addresses that accepts a connection. They have the same
 /// port, and `host` is their name in the request. There is no time limit.
-pub async fn ask(question: &Question, host: &str, addresses: &[SocketAddr]) -> Verdict {
-    let asked = match question {
+pub async fn ask(kind: &Question, host: &str, addresses: &[SocketAddr]) -> Verdict {
+    let result = match kind {
         Question::Http(path) => ask_http(host, addresses, path).await,
         Question::Tcp(_) => TcpStream::connect(addresses).await.map(|_| Verdict::PASSING).map_err(Into::into),
         Question::Grpc(service) => ask_grpc(host, addresses, service).await,
     };
-    asked.unwrap_or_else(|error| Verdict::critical(cause(&*error)))
+    result.unwrap_or_else(|error| Verdict::critical(cause(&*error)))
 }
 
 type Failed = Box<dyn Error + Send + Sync>;
 
-/// Returns the cause of an error, such as "Connection refused", without what the libraries say
-/// around it.
+/// Returns the innermost error message, such as "Connection refused", without the OS error code.
 fn cause(mut error: &(dyn Error + 'static)) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
+
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }
@@ -86,6 +86,7 @@ async fn ask_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Ve
     if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!("the path {path:?} has characters that must be written as %XX").into());
     }
+
     let mut stream = TcpStream::connect(addresses).await?;
     let authority = authority(host, addresses.first().map_or(80, SocketAddr::port));
     // The server closes first, so that its side waits for late packets.
@@ -93,18 +94,20 @@ async fn ask_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Ve
         "GET {path} HTTP/1.1\r\nhost: {authority}\r\nuser-agent: tenure-check\r\nconnection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::with_capacity(1 << 10);
+
+    let mut response = Vec::with_capacity(1 << 10);
     let status = loop {
-        if stream.read_buf(&mut answer).await? == 0 {
+        if stream.read_buf(&mut response).await? == 0 {
             return Err("the connection was closed without a response".into());
         }
-        if let Some(status) = status(&answer)? {
+        if let Some(status) = status(&response)? {
             break status;
         }
-        if answer.len() > ANSWER_BYTES_MAX {
+        if response.len() > ANSWER_BYTES_MAX {
             return Err("the response has no status".into());
         }
     };
+
     Ok(match status.as_u16() {
         200..300 => Verdict::PASSING,
         429 => Verdict { health: Health::Warning, reason: format!("GET {path}: {status}") },
@@ -114,13 +117,13 @@ async fn ask_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Ve
 
 /// Returns the status of a response whose rest may be missing. Informational responses before it are
 /// skipped.
-fn status(mut answer: &[u8]) -> Result<Option<StatusCode>, Failed> {
+fn status(mut input: &[u8]) -> Result<Option<StatusCode>, Failed> {
     loop {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
-        let parsed = response.parse(answer);
+        let parsed = response.parse(input);
         match (response.code, parsed) {
-            (Some(100..200), Ok(httparse::Status::Complete(length))) => answer = &answer[length..],
+            (Some(100..200), Ok(httparse::Status::Complete(length))) => input = &input[length..],
             (Some(100..200) | None, Ok(_)) => return Ok(None),
             // Nothing after the status matters.
             (Some(code @ 200..), _) => return Ok(Some(StatusCode::from_u16(code)?)),
@@ -131,7 +134,7 @@ fn status(mut answer: &[u8]) -> Result<Option<StatusCode>, Failed> {
 }
 
 async fn ask_grpc(host: &str, addresses: &[SocketAddr], service: &str) -> Result<Verdict, Failed> {
-    let mut failed: Failed = "it has no address".into();
+    let mut last_error: Failed = "it has no address".into();
     for address in addresses {
         let origin = format!("http://{}", authority(host, address.port())).parse()?;
         match Endpoint::from_shared(format!("http://{address}"))?.origin(origin).connect().await {
@@ -140,13 +143,14 @@ async fn ask_grpc(host: &str, addresses: &[SocketAddr], service: &str) -> Result
                 let request = HealthCheckRequest { service: service.to_owned() };
                 return Ok(match client.check(request).await?.into_inner().status() {
                     ServingStatus::Serving => Verdict::PASSING,
-                    other => Verdict::critical(format!("gRPC health: {}", other.as_str_name())),
+                    status => Verdict::critical(format!("gRPC health: {}", status.as_str_name())),
                 });
             }
-            Err(error) => failed = error.into(),
+            Err(error) => last_error = error.into(),
         }
     }
-    Err(failed)
+
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -159,60 +163,69 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_are_read_as_they_are_written() {
+    fn check_syntax_round_trips() {
         for text in ["http:/healthz?full=1", "tcp", "grpc", "grpc:a.B"] {
             assert_eq!(show(&parse(text).unwrap()), text);
         }
-        for wrong in ["", "http", "http:healthz", "tcp:80", "ping"] {
-            assert_eq!(parse(wrong), None, "{wrong}");
+
+        for invalid in ["", "http", "http:healthz", "tcp:80", "ping"] {
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 
-    /// Returns the verdict on a server that gives this answer to the first request.
-    async fn verdict(answer: &'static str) -> Verdict {
+    /// Returns the verdict on a server that gives this response to the first request.
+    async fn verdict(response: &'static str) -> Verdict {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let serving = async {
+        let server = async {
             let (mut connection, _) = listener.accept().await.unwrap();
             let mut request = [0; 1_024];
             let length = connection.read(&mut request).await.unwrap();
-            connection.write_all(answer.as_bytes()).await.unwrap();
+            connection.write_all(response.as_bytes()).await.unwrap();
             String::from_utf8(request[..length].to_vec()).unwrap()
         };
-        let question = Question::Http("/healthz".into());
+
+        let kind = Question::Http("/healthz".into());
         let addresses = [address];
-        let (verdict, request) = tokio::join!(ask(&question, "db.example", &addresses), serving);
+        let (verdict, request) = tokio::join!(ask(&kind, "db.example", &addresses), server);
+
         assert!(request.starts_with("GET /healthz HTTP/1.1\r\n"), "{request}");
         assert!(request.contains(&format!("host: db.example:{}\r\n", address.port())), "{request}");
         verdict
     }
 
     #[tokio::test]
-    async fn the_status_decides_and_redirects_are_not_followed() {
+    async fn http_status_determines_health_without_redirects() {
         assert_eq!(verdict("HTTP/1.1 204 No Content\r\n\r\n").await, Verdict::PASSING);
+
         let busy = verdict("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n").await;
         assert_eq!(busy.health, Health::Warning);
+
         let moved = verdict("HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\n\r\n").await;
         assert_eq!(moved, Verdict::critical("GET /healthz: 302 Found"));
+
         assert_eq!(verdict("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200\r\n").await, Verdict::PASSING);
+
         let many_headers = "x: y\r\n".repeat(100);
-        let answer = format!("HTTP/1.1 200 OK\r\n{many_headers}\r\n").leak();
-        assert_eq!(verdict(answer).await, Verdict::PASSING);
-        for (wrong, reason) in [
+        let response = format!("HTTP/1.1 200 OK\r\n{many_headers}\r\n").leak();
+        assert_eq!(verdict(response).await, Verdict::PASSING);
+
+        for (invalid, reason) in [
             ("", "without a response"),
             ("SSH-2.0-x\r\n", "does not speak HTTP"),
             ("HTTP/1.1 099 x\r\n", "no status"),
         ] {
-            let verdict = verdict(wrong).await;
+            let verdict = verdict(invalid).await;
             assert!(verdict.health == Health::Critical && verdict.reason.contains(reason), "{verdict:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_closed_port_is_critical_for_every_question() {
+    async fn closed_port_is_critical_for_every_check_type() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         assert_eq!(ask(&Question::Tcp(true), "x", &[address]).await, Verdict::PASSING);
+
         drop(listener);
         for text in ["tcp", "http:/", "grpc"] {
             let verdict = ask(&parse(text).unwrap(), "x", &[address]).await;

@@ -28,10 +28,10 @@ use crate::raft::{Leadership, View};
 
 /// Time for which checks and heartbeats are collected, so that they share messages.
 const COLLECT_MS: u64 = 500;
-/// Time that a member has to answer, in addition to twice the longest check: a check may have to wait
-/// for room.
+/// Time that a member has to respond, in addition to twice the longest check timeout: a check may
+/// have to wait for a permit.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
-/// Time for which a member that did not answer is not asked again.
+/// Time for which an unresponsive member receives no checks.
 const AWAY_MS: u64 = 10_000;
 /// Maximum number of checks in progress.
 const UNDER_WAY_MAX: usize = 4_000;
@@ -53,7 +53,7 @@ pub struct Leader {
 /// A change of a service's instances.
 type Told = Result<(String, Update), Failure>;
 
-/// The result of something that was started.
+/// The result of a background operation.
 enum Done {
     Checked(u64, Vec<Check>, Option<Vec<CheckResult>>),
     Beaten(Vec<Heartbeat>, Option<Vec<HeartbeatResult>>),
@@ -69,7 +69,7 @@ struct Work<'a> {
     /// Results that wait for the next message to the registry.
     reports: Vec<Heartbeat>,
     is_beating: bool,
-    /// Members that did not answer, and until when not to ask them.
+    /// Unresponsive members, with the time at which their backoff ends.
     away: BTreeMap<u64, u64>,
     followers: JoinSet<()>,
     followed: BTreeMap<String, AbortHandle>,
@@ -80,14 +80,15 @@ struct Work<'a> {
 impl Leader {
     pub async fn run(self) {
         let mut leadership = self.leadership.clone();
-        while leadership.wait_for(|now| now.here).await.is_ok() {
-            let ended = tokio::select! {
-                ended = self.lead() => ended,
-                _ = leadership.wait_for(|now| !now.here) => Ok(()),
+        while leadership.wait_for(|state| state.here).await.is_ok() {
+            let result = tokio::select! {
+                result = self.lead() => result,
+                _ = leadership.wait_for(|state| !state.here) => Ok(()),
             };
+
             *self.results.schedule() = Schedule::default();
-            if let Err(failure) = ended {
-                tracing::debug!(%failure, "health checks start again");
+            if let Err(failure) = result {
+                tracing::debug!(%failure, "restarting health checks after an error");
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -96,8 +97,8 @@ impl Leader {
     /// Works until the registry fails. The next call lists everything again.
     async fn lead(&self) -> Result<(), Failure> {
         let mut services = self.registry.checked_services().await?;
-        let (updates, mut updated) = mpsc::channel(UPDATES_MAX);
-        let mut work = Work {
+        let (updates, mut receiver) = mpsc::channel(UPDATES_MAX);
+        let mut state = Work {
             leader: self,
             running: FuturesUnordered::new(),
             under_way: 0,
@@ -109,36 +110,39 @@ impl Leader {
             updates,
             collected_ms: 0,
         };
-        work.follow(&services)?;
+        state.follow(&services)?;
+
         loop {
-            let wait = work.wait();
+            let wait = state.wait();
             tokio::select! {
                 changed = services.changed() => {
                     changed?;
-                    work.follow(&services)?;
+                    state.follow(&services)?;
                 }
-                Some(told) = updated.recv() => {
-                    let (service, update) = told?;
+                Some(received) = receiver.recv() => {
+                    let (service, update) = received?;
                     // Any update may concern all instances of a service.
                     offload::leave_runtime().await;
-                    work.update(&service, update);
+                    state.update(&service, update);
                 }
-                Some(done) = work.running.next() => work.finish(done),
-                () = wait => work.start(),
+                Some(completion) = state.running.next() => state.finish(completion),
+                () = wait => state.start(),
             }
         }
     }
 
-    /// Has a member check targets. Returns `None` if it does not answer.
+    /// Runs checks on a member. Returns `None` if it does not respond.
     async fn ask(&self, member: u64, targets: Vec<CheckTarget>) -> Option<Vec<CheckResult>> {
         if member == self.peers.own().0 {
             return Some(self.checker.run(&targets).await);
         }
+
         let longest_ms = targets.iter().filter_map(|target| target.check.as_ref()).map(timeout_ms).max();
-        let limit = ANSWER_TIME + 2 * Duration::from_millis(longest_ms.unwrap_or_default());
+        let timeout = ANSWER_TIME + 2 * Duration::from_millis(longest_ms.unwrap_or_default());
+
         let mut client = HealthChecksClient::new(self.peers.channel(member, Lane::Forwarding)?);
-        let asked = client.run(self.peers.address(member, CheckRequest { targets }));
-        Some(tokio::time::timeout(limit, asked).await.ok()?.ok()?.into_inner().results)
+        let call = client.run(self.peers.address(member, CheckRequest { targets }));
+        Some(tokio::time::timeout(timeout, call).await.ok()?.ok()?.into_inner().results)
     }
 }
 
@@ -147,23 +151,25 @@ impl<'a> Work<'a> {
         self.leader.results.schedule()
     }
 
-    /// Follows the instances of all services that have a check.
+    /// Watches the instances of all services that have a check.
     fn follow(&mut self, services: &CheckedServices<LocalStore>) -> Result<(), Failure> {
         let changed: BTreeSet<String> = self.schedule().set_policies(services.policies());
         for service in changed {
-            if let Some(follower) = self.followed.remove(&service) {
-                follower.abort();
+            if let Some(task) = self.followed.remove(&service) {
+                task.abort();
             }
             if !services.policies().contains_key(&service) {
                 continue;
             }
-            let of = Some(ServiceRange { which: Some(Which::Service(service.clone())) });
-            let request = WatchInstancesRequest { services: of, ..WatchInstancesRequest::default() };
-            let follow = self.leader.registry.follow(request);
-            let follow = follow.map_err(|error| Failure::Invalid(error.to_string()))?;
-            let follower = tell(service.clone(), follow, self.updates.clone());
-            let follower = self.followers.spawn(offload::run(offload::Lane::Bulk, follower));
-            self.followed.insert(service, follower);
+
+            let range = Some(ServiceRange { which: Some(Which::Service(service.clone())) });
+            let request = WatchInstancesRequest { services: range, ..WatchInstancesRequest::default() };
+            let watch = self.leader.registry.follow(request);
+            let watch = watch.map_err(|error| Failure::Invalid(error.to_string()))?;
+
+            let task = tell(service.clone(), watch, self.updates.clone());
+            let task = self.followers.spawn(offload::run(offload::Lane::Bulk, task));
+            self.followed.insert(service, task);
         }
         Ok(())
     }
@@ -172,11 +178,15 @@ impl<'a> Work<'a> {
         let now_ms = self.leader.clock.now_ms();
         match update {
             Update::Part(instances) => {
-                instances.iter().for_each(|instance| self.schedule().update(instance, now_ms));
+                for instance in &instances {
+                    self.schedule().update(instance, now_ms);
+                }
             }
             Update::Delta(delta) => {
                 let delta = delta.into_response();
-                delta.upserts.iter().for_each(|instance| self.schedule().update(instance, now_ms));
+                for instance in &delta.upserts {
+                    self.schedule().update(instance, now_ms);
+                }
                 for removal in delta.removals {
                     self.schedule().forget_instance(removal.service, removal.id);
                 }
@@ -191,6 +201,7 @@ impl<'a> Work<'a> {
         let now_ms = self.leader.clock.now_ms();
         let next_ms = if self.reports.is_empty() { self.schedule().next_ms() } else { Some(now_ms) };
         let next_ms = next_ms.map(|next_ms| next_ms.max(self.collected_ms + COLLECT_MS));
+
         async move {
             match next_ms {
                 Some(next_ms) => {
@@ -201,19 +212,21 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Starts what is due.
+    /// Starts the heartbeats and checks that are due.
     fn start(&mut self) {
         let now_ms = self.leader.clock.now_ms();
         self.collected_ms = now_ms;
         self.beat(now_ms);
+
         let members = self.members(now_ms);
-        let most = UNDER_WAY_MAX.saturating_sub(self.under_way);
+        let capacity = UNDER_WAY_MAX.saturating_sub(self.under_way);
         let mut due: BTreeMap<u64, Vec<Check>> = BTreeMap::new();
-        let checks = self.schedule().take_checks(&members, most, now_ms);
+        let checks = self.schedule().take_checks(&members, capacity, now_ms);
         for (member, check) in checks {
             self.under_way += 1;
             due.entry(member).or_default().push(check);
         }
+
         self.ask(due);
     }
 
@@ -221,11 +234,11 @@ impl<'a> Work<'a> {
         let leader = self.leader;
         for (member, mut checks) in due {
             while !checks.is_empty() {
-                let part = checks.split_off(checks.len().saturating_sub(TARGETS_MAX));
-                let targets = part.iter().map(|check| check.target.clone()).collect();
+                let batch = checks.split_off(checks.len().saturating_sub(TARGETS_MAX));
+                let targets = batch.iter().map(|check| check.target.clone()).collect();
                 self.running.push(Box::pin(async move {
                     let results = leader.ask(member, targets).await;
-                    Done::Checked(member, part, results)
+                    Done::Checked(member, batch, results)
                 }));
             }
         }
@@ -236,43 +249,45 @@ impl<'a> Work<'a> {
         if self.is_beating {
             return;
         }
+
         let rest = self.reports.split_off(self.reports.len().min(HEARTBEATS_MAX));
-        let mut beats = std::mem::replace(&mut self.reports, rest);
-        beats.extend(self.schedule().take_heartbeats(HEARTBEATS_MAX - beats.len(), now_ms));
-        if beats.is_empty() {
+        let mut heartbeats = std::mem::replace(&mut self.reports, rest);
+        heartbeats.extend(self.schedule().take_heartbeats(HEARTBEATS_MAX - heartbeats.len(), now_ms));
+        if heartbeats.is_empty() {
             return;
         }
+
         self.is_beating = true;
         let leader = self.leader;
         self.running.push(Box::pin(async move {
-            let results = leader.registry.heartbeat(&beats).await;
+            let results = leader.registry.heartbeat(&heartbeats).await;
             if let Err(error) = &results {
-                tracing::debug!(%error, "the results of health checks were not recorded");
+                tracing::debug!(%error, "cannot record health check results");
             }
-            Done::Beaten(beats, results.ok())
+            Done::Beaten(heartbeats, results.ok())
         }));
     }
 
-    /// Returns the members that may be asked.
+    /// Returns the members that are not in backoff.
     fn members(&mut self, now_ms: u64) -> Vec<u64> {
         self.away.retain(|_, until_ms| now_ms < *until_ms);
         let machine = self.leader.view.machine();
         machine.members().iter().map(|member| member.id).filter(|id| !self.away.contains_key(id)).collect()
     }
 
-    fn finish(&mut self, done: Done) {
+    fn finish(&mut self, completion: Done) {
         let now_ms = self.leader.clock.now_ms();
-        match done {
+        match completion {
             Done::Checked(member, checks, results) => {
                 if results.is_none() {
                     self.away.insert(member, now_ms + AWAY_MS);
                 }
                 self.hear(checks, results.unwrap_or_default(), now_ms);
             }
-            Done::Beaten(beats, results) => {
+            Done::Beaten(heartbeats, results) => {
                 self.is_beating = false;
-                for (beat, result) in beats.into_iter().zip(results.unwrap_or_default()) {
-                    self.schedule().heard(beat, &result, now_ms);
+                for (heartbeat, result) in heartbeats.into_iter().zip(results.unwrap_or_default()) {
+                    self.schedule().heard(heartbeat, &result, now_ms);
                 }
             }
             Done::Removed => {}
@@ -281,18 +296,19 @@ impl<'a> Work<'a> {
 
     fn hear(&mut self, checks: Vec<Check>, results: Vec<CheckResult>, now_ms: u64) {
         let members = self.members(now_ms);
-        let mut again: BTreeMap<u64, Vec<Check>> = BTreeMap::new();
+        let mut rechecks: BTreeMap<u64, Vec<Check>> = BTreeMap::new();
         let has_verdict = |result: &CheckResult| result.health() != Health::Unspecified;
         let results =
             results.into_iter().map(|result| Some(result).filter(has_verdict)).chain(std::iter::repeat(None));
+
         for (check, result) in checks.into_iter().zip(results) {
             let next = self.schedule().hear(check, result, &members, now_ms);
             match next {
                 Next::Ask(member, check) => {
-                    again.entry(member).or_default().push(check);
+                    rechecks.entry(member).or_default().push(check);
                     continue;
                 }
-                Next::Report(beat) => self.reports.push(beat),
+                Next::Report(heartbeat) => self.reports.push(heartbeat),
                 Next::Remove(request) => {
                     let leader = self.leader;
                     tracing::info!(
@@ -310,16 +326,17 @@ impl<'a> Work<'a> {
             }
             self.under_way -= 1;
         }
-        self.ask(again);
+
+        self.ask(rechecks);
     }
 }
 
-/// Passes a service's changes on.
-async fn tell(service: String, mut follow: Follow<LocalStore>, updates: mpsc::Sender<Told>) {
+/// Forwards a service's updates until an error occurs or the receiver is dropped.
+async fn tell(service: String, mut watch: Follow<LocalStore>, updates: mpsc::Sender<Told>) {
     loop {
-        let told = follow.next().await.map(|update| (service.clone(), update));
-        let goes_on = told.is_ok();
-        if updates.send(told).await.is_err() || !goes_on {
+        let result = watch.next().await.map(|update| (service.clone(), update));
+        let is_ok = result.is_ok();
+        if updates.send(result).await.is_err() || !is_ok {
             return;
         }
     }

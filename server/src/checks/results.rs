@@ -36,16 +36,19 @@ impl CheckResults {
 
     /// Returns the latest results of a service's instances.
     pub async fn latest(&self, request: InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
-        let now = *self.leadership.borrow();
-        if now.here {
+        let leadership = *self.leadership.borrow();
+        if leadership.here {
             return self.own(request).await;
         }
+
         let no_leader = || Failure::Unavailable(Cause::NoLeader.into());
-        let leader = now.leader.filter(|leader| *leader != self.peers.own().0).ok_or_else(no_leader)?;
+        let leader =
+            leadership.leader.filter(|leader| *leader != self.peers.own().0).ok_or_else(no_leader)?;
         let channel = self.peers.channel(leader, Lane::Forwarding).ok_or_else(no_leader)?;
+
         let mut client = HealthChecksClient::new(channel).max_decoding_message_size(usize::MAX);
         match client.latest(self.peers.address(leader, request)).await {
-            Ok(answer) => Ok(answer.into_inner().checks),
+            Ok(response) => Ok(response.into_inner().checks),
             // An earlier version does not keep them.
             Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
             Err(_) => Err(Failure::Unavailable(Cause::LeaderChanged.into())),
@@ -57,6 +60,7 @@ impl CheckResults {
         if !self.leadership.borrow().here {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
+
         let now_ms = self.clock.now_ms();
         let unix_ms = self.clock.unix_ms();
 

@@ -1,9 +1,9 @@
-//! Decides which instance is checked next and by which member, and what the answers mean. Reads no
+//! Decides which instance is checked next and by which member, and evaluates the results. Reads no
 //! clock: every `now_ms` comes from the caller.
 //!
 //! An instance that passes is checked by one member. Otherwise a second one checks it too, and the
-//! better result counts. If a member finds many instances failing at once that were well before, it
-//! is probably cut off itself, so such results do not count for a while.
+//! better result counts. If many healthy instances fail at once from one member, that member is
+//! probably partitioned. It becomes suspect, and such results are ignored for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,10 +15,10 @@ use tenure_proto::tenure::v1::{
 };
 use tenure_recipes::registry::interval_ms;
 
-/// Number of members whose bad results are needed.
+/// Number of members that must confirm a failure.
 const OPINIONS: usize = 2;
-/// A member doubts itself if more than this percentage of its instances fail that were well before,
-/// and at least `FAILING_MIN`, for at most `DOUBT_MS`.
+/// A member is suspect if more than this percentage of its instances, and at least `FAILING_MIN`,
+/// change from healthy to failing. It stays suspect for at most `DOUBT_MS`.
 const FAILING_PERCENT: usize = 40;
 const FAILING_MIN: usize = 3;
 const DOUBT_MS: u64 = 600_000;
@@ -52,7 +52,7 @@ struct RemoteInstance {
     critical_since_ms: Option<u64>,
     check_ms: u64,
     beat_ms: u64,
-    /// First member of the latest check, and whether it found the instance failing that was well.
+    /// First member of the latest check, and whether it reported a new failure.
     seen: Option<(u64, bool)>,
     latest: Option<Latest>,
 }
@@ -75,8 +75,9 @@ struct MemberView {
 
 impl MemberView {
     fn count(&mut self, now_ms: u64) {
-        let many = self.failing >= FAILING_MIN && self.failing * 100 > self.instances * FAILING_PERCENT;
-        self.doubtful_since_ms = many.then(|| self.doubtful_since_ms.unwrap_or(now_ms));
+        let exceeds_threshold =
+            self.failing >= FAILING_MIN && self.failing * 100 > self.instances * FAILING_PERCENT;
+        self.doubtful_since_ms = exceeds_threshold.then(|| self.doubtful_since_ms.unwrap_or(now_ms));
     }
 
     fn is_doubtful(&self, now_ms: u64) -> bool {
@@ -91,17 +92,17 @@ pub struct Check {
     incarnation: i64,
     pub target: CheckTarget,
     began_ms: u64,
-    /// Members that were asked, also without success.
+    /// Members that were tried, including those that did not respond.
     asked: Vec<u64>,
     opinions: usize,
     /// The best result, and the member that had it.
     best: Option<(u64, CheckResult)>,
 }
 
-/// The next step after a member's answer.
+/// The next step after a member's response.
 #[derive(Debug)]
 pub enum Next {
-    /// Ask this member too.
+    /// Repeat the check on this member.
     Ask(u64, Check),
     /// The check is complete, and its result is a heartbeat of the instance.
     Report(Heartbeat),
@@ -114,14 +115,17 @@ impl Schedule {
     /// Replaces the policies of all services that have a check. Returns the services whose check has
     /// changed. Their instances are forgotten and must be listed anew.
     pub fn set_policies(&mut self, policies: &BTreeMap<String, ServicePolicy>) -> BTreeSet<String> {
-        let before = std::mem::replace(&mut self.policies, policies.clone());
+        let previous = std::mem::replace(&mut self.policies, policies.clone());
         let check = |policies: &BTreeMap<String, ServicePolicy>, service: &str| {
             policies.get(service).and_then(|policy| policy.check.clone())
         };
-        let services = before.keys().chain(policies.keys()).cloned();
+        let services = previous.keys().chain(policies.keys()).cloned();
         let changed: BTreeSet<String> =
-            services.filter(|service| check(&before, service) != check(policies, service)).collect();
-        changed.iter().for_each(|service| self.clear(service));
+            services.filter(|service| check(&previous, service) != check(policies, service)).collect();
+
+        for service in &changed {
+            self.clear(service);
+        }
         changed
     }
 
@@ -130,16 +134,18 @@ impl Schedule {
         let Some(registration) = &instance.registration else { return };
         let name = (registration.service.clone(), registration.id.clone());
         let check = self.policies.get(&name.0).and_then(|policy| policy.check.as_ref());
-        let (true, Some(check)) = (registration.remote, check) else { return self.remove(&name) };
-        let wanted = |name: &str| check.endpoint.is_empty() || check.endpoint == name;
-        let endpoint = registration.endpoints.iter().find(|endpoint| wanted(&endpoint.name));
+        let Some(check) = check.filter(|_| registration.remote) else { return self.remove(&name) };
+
+        let is_selected = |name: &str| check.endpoint.is_empty() || check.endpoint == name;
+        let endpoint = registration.endpoints.iter().find(|endpoint| is_selected(&endpoint.name));
         let (host, port) =
             endpoint.map(|endpoint| (endpoint.host.clone(), endpoint.port)).unwrap_or_default();
         let target = CheckTarget { host, port, check: Some(check.clone()) };
+
         // New instances are not used before their first check.
         let is_new = instance.health() == Health::Starting;
         let first_ms = if is_new { now_ms } else { next_turn_ms(&name, check, now_ms) };
-        let known = self.instances.entry(name.clone()).or_insert_with(|| {
+        let entry = self.instances.entry(name.clone()).or_insert_with(|| {
             self.checks.insert((first_ms, name.clone()));
             self.beats.insert((now_ms + FIRST_BEAT_MS, name));
             RemoteInstance {
@@ -154,13 +160,16 @@ impl Schedule {
                 latest: None,
             }
         });
-        if known.incarnation != registration.incarnation {
-            (known.latest, known.reported) = (None, None);
+
+        if entry.incarnation != registration.incarnation {
+            entry.latest = None;
+            entry.reported = None;
         }
-        (known.incarnation, known.target) = (registration.incarnation, target);
-        known.health = instance.health();
-        let is_critical = known.health == Health::Critical;
-        known.critical_since_ms = is_critical.then(|| known.critical_since_ms.unwrap_or(now_ms));
+        entry.incarnation = registration.incarnation;
+        entry.target = target;
+        entry.health = instance.health();
+        let is_critical = entry.health == Health::Critical;
+        entry.critical_since_ms = is_critical.then(|| entry.critical_since_ms.unwrap_or(now_ms));
     }
 
     pub fn forget_instance(&mut self, service: String, id: String) {
@@ -170,7 +179,9 @@ impl Schedule {
     /// Forgets a service's instances before they are listed anew.
     pub fn clear(&mut self, service: &str) {
         let names: Vec<Name> = self.of_service(service).map(|(name, _)| name.clone()).collect();
-        names.iter().for_each(|name| self.remove(name));
+        for name in &names {
+            self.remove(name);
+        }
     }
 
     fn remove(&mut self, name: &Name) {
@@ -183,9 +194,9 @@ impl Schedule {
     }
 
     fn forget(&mut self, member: u64, failing: bool) {
-        if let Some(view) = self.views.get_mut(&member) {
-            view.instances -= 1;
-            view.failing -= usize::from(failing);
+        if let Some(stats) = self.views.get_mut(&member) {
+            stats.instances -= 1;
+            stats.failing -= usize::from(failing);
         }
     }
 
@@ -195,10 +206,10 @@ impl Schedule {
         first(&self.checks).into_iter().chain(first(&self.beats)).min()
     }
 
-    /// Returns up to `most` checks that are due, each with the member that should run it.
-    pub fn take_checks(&mut self, members: &[u64], most: usize, now_ms: u64) -> Vec<(u64, Check)> {
+    /// Returns up to `limit` checks that are due, each with the member that should run it.
+    pub fn take_checks(&mut self, members: &[u64], limit: usize, now_ms: u64) -> Vec<(u64, Check)> {
         let mut due = Vec::new();
-        while due.len() < most
+        while due.len() < limit
             && let Some((at_ms, _)) = self.checks.first()
             && *at_ms <= now_ms
             && let Some((_, name)) = self.checks.pop_first()
@@ -213,6 +224,7 @@ impl Schedule {
                 best: None,
                 name,
             };
+
             match check.next_member(members) {
                 Some(member) => due.push((member, check)),
                 None => self.complete(&check, now_ms),
@@ -221,43 +233,48 @@ impl Schedule {
         due
     }
 
-    /// Receives a member's result; `None` if it did not answer.
+    /// Records a member's result, which is `None` if it did not respond.
     pub fn hear(
         &mut self,
         mut check: Check,
-        answer: Option<CheckResult>,
+        response: Option<CheckResult>,
         members: &[u64],
         now_ms: u64,
     ) -> Next {
         let Some(instance) = self.instances.get_mut(&check.name) else { return Next::Nothing };
         let member = check.asked.last().copied().unwrap_or_default();
-        let passed = answer.as_ref().is_some_and(|result| result.health() == Health::Passing);
-        if let Some(result) = answer {
-            let was_well = matches!(instance.health, Health::Passing | Health::Warning);
-            let failing = was_well && result.health() == Health::Critical;
+        let passed = response.as_ref().is_some_and(|result| result.health() == Health::Passing);
+
+        if let Some(result) = response {
+            let was_healthy = matches!(instance.health, Health::Passing | Health::Warning);
+            let failing = was_healthy && result.health() == Health::Critical;
+            // Only the first result of a check counts toward a member's statistics.
             if check.opinions == 0 {
-                let before = instance.seen.replace((member, failing));
-                if let Some((member, failing)) = before {
+                let previous = instance.seen.replace((member, failing));
+                if let Some((member, failing)) = previous {
                     self.forget(member, failing);
                 }
-                let view = self.views.entry(member).or_default();
-                view.instances += 1;
-                view.failing += usize::from(failing);
-                view.count(now_ms);
+                let stats = self.views.entry(member).or_default();
+                stats.instances += 1;
+                stats.failing += usize::from(failing);
+                stats.count(now_ms);
             }
+
             check.opinions += 1;
-            let is_doubtful = self.views.get(&member).is_some_and(|view| view.is_doubtful(now_ms));
+            let is_suspect = self.views.get(&member).is_some_and(|stats| stats.is_doubtful(now_ms));
             let is_better = check.best.as_ref().is_none_or(|(_, best)| rank(&result) > rank(best));
-            if is_better && !(failing && is_doubtful) {
+            if is_better && !(failing && is_suspect) {
                 check.best = Some((member, result));
             }
         }
+
         if !passed
             && check.opinions < OPINIONS
             && let Some(member) = check.next_member(members)
         {
             return Next::Ask(member, check);
         }
+
         self.complete(&check, now_ms);
         self.conclude(check, now_ms)
     }
@@ -277,6 +294,7 @@ impl Schedule {
             return Next::Nothing;
         };
         instance.latest = Some(Latest { member, result: result.clone(), at_ms: now_ms });
+
         let (service, id) = check.name;
         let after_s = self.policies.get(&service).map_or(0, |policy| policy.deregister_after_s);
         let after_ms = u64::try_from(after_s).unwrap_or_default() * 1_000;
@@ -284,23 +302,25 @@ impl Schedule {
         if after_ms > 0 && critical_ms >= after_ms && result.health() == Health::Critical {
             return Next::Remove(DeregisterRequest { service, id, incarnation: check.incarnation });
         }
-        let found = result.health();
-        let is_known = instance.health == found && instance.reported == Some(found);
+
+        let new_health = result.health();
+        let is_unchanged = instance.health == new_health && instance.reported == Some(new_health);
         let interval_ms = instance.target.check.as_ref().map_or(0, interval_ms);
-        if is_known && instance.beat_ms > instance.check_ms + interval_ms / 2 {
+        if is_unchanged && instance.beat_ms > instance.check_ms + interval_ms / 2 {
             // The next check comes in time for the next heartbeat.
             return Next::Nothing;
         }
-        instance.reported = Some(found);
+
+        instance.reported = Some(new_health);
         let health = result.health;
         let note = result.reason;
         Next::Report(Heartbeat { service, id, incarnation: check.incarnation, health, note })
     }
 
     /// Returns the latest results of these instances, or, if there are no ids, of the service's first
-    /// ones. `unix_ms` is the calendar time at `now_ms`.
+    /// ones. `unix_ms` is the wall clock time at `now_ms`.
     pub fn latest(&self, service: &str, ids: &[String], now_ms: u64, unix_ms: u64) -> Vec<LatestCheck> {
-        let shown = |((_, id), instance): (&Name, &RemoteInstance)| {
+        let to_proto = |((_, id), instance): (&Name, &RemoteInstance)| {
             let Latest { member, result, at_ms } = instance.latest.as_ref()?;
             Some(LatestCheck {
                 id: id.clone(),
@@ -312,31 +332,34 @@ impl Schedule {
                     .unwrap_or(i64::MAX),
             })
         };
+
         if ids.is_empty() {
-            return self.of_service(service).take(LATEST_MAX).filter_map(shown).collect();
+            return self.of_service(service).take(LATEST_MAX).filter_map(to_proto).collect();
         }
+
         let names: BTreeSet<Name> = ids.iter().map(|id| (service.to_owned(), id.clone())).collect();
-        names.iter().filter_map(|name| self.instances.get_key_value(name)).filter_map(shown).collect()
+        names.iter().filter_map(|name| self.instances.get_key_value(name)).filter_map(to_proto).collect()
     }
 
     fn of_service<'a>(&'a self, service: &'a str) -> impl Iterator<Item = (&'a Name, &'a RemoteInstance)> {
         let first = (service.to_owned(), String::new());
-        self.instances.range(first..).take_while(move |((of, _), _)| of == service)
+        self.instances.range(first..).take_while(move |((name, _), _)| name == service)
     }
 
-    /// Returns up to `most` heartbeats that are due. They keep the instances registered between
+    /// Returns up to `limit` heartbeats that are due. They keep the instances registered between
     /// checks, and while there are no results.
-    pub fn take_heartbeats(&mut self, most: usize, now_ms: u64) -> Vec<Heartbeat> {
+    pub fn take_heartbeats(&mut self, limit: usize, now_ms: u64) -> Vec<Heartbeat> {
         let mut due = Vec::new();
-        while due.len() < most
+        while due.len() < limit
             && let Some((at_ms, _)) = self.beats.first()
             && *at_ms <= now_ms
             && let Some((_, name)) = self.beats.pop_first()
         {
             let Some(instance) = self.instances.get_mut(&name) else { continue };
-            // Unless an answer says otherwise.
+            // Retry after a second, unless a response reschedules the heartbeat.
             instance.beat_ms = now_ms + 1_000;
             self.beats.insert((instance.beat_ms, name.clone()));
+
             let incarnation = instance.incarnation;
             let (service, id) = name;
             due.push(Heartbeat { service, id, incarnation, ..Heartbeat::default() });
@@ -344,9 +367,9 @@ impl Schedule {
         due
     }
 
-    /// Receives the registry's answer to a heartbeat.
-    pub fn heard(&mut self, beat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
-        let name = (beat.service, beat.id);
+    /// Schedules the next heartbeat from the registry's response.
+    pub fn heard(&mut self, heartbeat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
+        let name = (heartbeat.service, heartbeat.id);
         let Some(instance) = self.instances.get_mut(&name) else { return };
         if result.outcome() == Outcome::Alive {
             self.beats.remove(&(instance.beat_ms, name.clone()));
@@ -360,19 +383,19 @@ impl Check {
     /// Returns the next member to ask, or `None` if all were asked. Each instance has its own order of
     /// the members, which changes little when one comes or goes.
     fn next_member(&mut self, members: &[u64]) -> Option<u64> {
-        let others = members.iter().filter(|member| !self.asked.contains(member));
-        let next = others.max_by_key(|member| hash(&(*member, &self.name))).copied()?;
+        let untried = members.iter().filter(|member| !self.asked.contains(member));
+        let next = untried.max_by_key(|member| hash(&(*member, &self.name))).copied()?;
         self.asked.push(next);
         Some(next)
     }
 }
 
-/// Returns when an instance is checked next after this time. Its place within the interval depends on
+/// Returns the next check time of an instance. Its offset within the interval depends on
 /// its name, so that not all instances are checked together.
 fn next_turn_ms(name: &Name, check: &HealthCheck, after_ms: u64) -> u64 {
     let interval_ms = interval_ms(check);
-    let place_ms = hash(name) % interval_ms;
-    after_ms + interval_ms - (after_ms + interval_ms - place_ms) % interval_ms
+    let offset_ms = hash(name) % interval_ms;
+    after_ms + interval_ms - (after_ms + interval_ms - offset_ms) % interval_ms
 }
 
 fn hash(value: &impl Hash) -> u64 {

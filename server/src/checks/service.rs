@@ -1,4 +1,4 @@
-//! Connects to instances and reports what they say.
+//! Runs health checks against instances.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,15 +32,15 @@ pub struct Checker {
     free: Semaphore,
     passed: Counter,
     failed: Counter,
-    /// Checks for which there was no room in time.
+    /// Checks that timed out waiting for a permit.
     skipped: Counter,
 }
 
 impl Checker {
     pub fn new(networks: CheckNetworks, metrics: &Registry) -> Checker {
         let counter = |result| {
-            let about = "Health checks of remote instances that this member ran.";
-            metrics.counter(("tenure_health_checks_total", about), &[("result", result)])
+            let help = "Health checks of remote instances run by this member, by result.";
+            metrics.counter(("tenure_health_checks_total", help), &[("result", result)])
         };
         Checker {
             networks,
@@ -56,42 +56,47 @@ impl Checker {
         join_all(targets.iter().map(|target| self.check(target))).await
     }
 
-    /// Checks a target. Waits for room no longer than the check may take, so that checks do not pile
-    /// up; without room, the result has no health.
+    /// Checks a target. Waits for a permit at most for the check's timeout, so that checks do not
+    /// pile up. Without a permit, the result has no health.
     async fn check(&self, target: &CheckTarget) -> CheckResult {
         let limit_ms = target.check.as_ref().map_or(0, timeout_ms);
-        let limit = Duration::from_millis(limit_ms);
-        let Ok(_permit) = tokio::time::timeout(limit, self.free.acquire()).await else {
+        let timeout = Duration::from_millis(limit_ms);
+        let Ok(_permit) = tokio::time::timeout(timeout, self.free.acquire()).await else {
             self.skipped.increment(1);
             return CheckResult::default();
         };
-        let began = Stopwatch::start();
-        let asked = tokio::time::timeout(limit, self.ask(target)).await;
-        let latency_us = u32::try_from(began.read().as_micros()).unwrap_or(u32::MAX);
-        let verdict = asked.unwrap_or_else(|_| Verdict::critical(format!("no answer in {limit_ms} ms")));
-        let passed = verdict.health == Health::Passing;
-        if passed { &self.passed } else { &self.failed }.increment(1);
+
+        let stopwatch = Stopwatch::start();
+        let result = tokio::time::timeout(timeout, self.ask(target)).await;
+        let latency_us = u32::try_from(stopwatch.read().as_micros()).unwrap_or(u32::MAX);
+        let verdict = result.unwrap_or_else(|_| Verdict::critical(format!("no answer in {limit_ms} ms")));
+
+        let counter = if verdict.health == Health::Passing { &self.passed } else { &self.failed };
+        counter.increment(1);
+
         let reason = verdict.reason.chars().take(REASON_MAX).collect();
         CheckResult { health: verdict.health.into(), reason, latency_us }
     }
 
     async fn ask(&self, target: &CheckTarget) -> Verdict {
-        let Some(question) = target.check.as_ref().and_then(|check| check.question.as_ref()) else {
+        let Some(kind) = target.check.as_ref().and_then(|check| check.question.as_ref()) else {
             return Verdict::critical("this member's version does not know the check");
         };
+
         let port = u16::try_from(target.port).unwrap_or_default();
-        let found: Vec<SocketAddr> = match lookup_host((target.host.as_str(), port)).await {
-            Ok(found) => found.collect(),
+        let resolved: Vec<SocketAddr> = match lookup_host((target.host.as_str(), port)).await {
+            Ok(resolved) => resolved.collect(),
             Err(error) => return Verdict::critical(error),
         };
-        let admitted: Vec<SocketAddr> =
-            found.iter().filter(|address| self.networks.include(address.ip())).copied().collect();
-        match found.first() {
-            Some(first) if admitted.is_empty() => {
-                let network = first.ip();
-                Verdict::critical(format!("members do not connect to {network}; see --check-networks"))
+
+        let allowed: Vec<SocketAddr> =
+            resolved.iter().filter(|address| self.networks.include(address.ip())).copied().collect();
+        match resolved.first() {
+            Some(first) if allowed.is_empty() => {
+                let ip = first.ip();
+                Verdict::critical(format!("members do not connect to {ip}; see --check-networks"))
             }
-            Some(_) => tenure_health::ask(question, &target.host, &admitted).await,
+            Some(_) => tenure_health::ask(kind, &target.host, &allowed).await,
             None => Verdict::critical("its host has no address"),
         }
     }
@@ -116,7 +121,9 @@ impl HealthChecks for Service {
         self.peers.caller(request.metadata())?;
         let targets = request.into_inner().targets;
         if targets.len() > TARGETS_MAX {
-            return Err(Status::invalid_argument(format!("tenure: more than {TARGETS_MAX} targets")));
+            return Err(Status::invalid_argument(format!(
+                "tenure: the request has more than {TARGETS_MAX} targets"
+            )));
         }
 
         let checker = self.checker.clone();
@@ -148,19 +155,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn checks_without_room_end_without_a_verdict() {
+    async fn check_is_skipped_at_the_concurrency_limit() {
         // Accepts connections and never answers.
-        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let question = Some(Question::Http("/".into()));
         let check = Some(HealthCheck { question, timeout_ms: 200, ..HealthCheck::default() });
-        let port = silent.local_addr().unwrap().port().into();
+        let port = listener.local_addr().unwrap().port().into();
         let target = CheckTarget { host: "127.0.0.1".into(), port, check };
         let networks = CheckNetworks::Listed(vec!["127.0.0.1/32".parse().unwrap()]);
         let checker = Checker::new(networks, &Registry::default());
-        let others = checker.free.acquire_many(AT_ONCE as u32).await.unwrap();
+
+        let all_permits = checker.free.acquire_many(AT_ONCE as u32).await.unwrap();
         let targets = [target];
         assert_eq!(checker.run(&targets).await, [CheckResult::default()]);
-        drop(others);
+
+        drop(all_permits);
         assert_eq!(checker.run(&targets).await[0].reason, "no answer in 200 ms");
     }
 }

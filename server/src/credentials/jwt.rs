@@ -1,8 +1,12 @@
-//! JSON Web Tokens with etcd's claims: `username`, `revision` and `exp`. Other programs may sign
+//! JSON Web Tokens with etcd's claims: `username`, `revision` and `exp`. Other services may sign
 //! them too, if they know the revision of users and roles.
 //!
-//! The algorithm is the configured one. A token that names another is refused, so nobody can choose
-//! a weaker one.
+//! Only the configured algorithm is accepted, so a token cannot select a weaker one.
+//!
+//! The cryptography is ring's, which TLS uses too; this file adds only the token format. The crate
+//! `jsonwebtoken` is not used: version 12 offers only aws-lc-rs and RustCrypto, each a second
+//! crypto provider. Version 9 used ring but is three major versions behind, and a custom provider
+//! would still need the key handling, signing and verification that make up most of this file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -65,61 +69,71 @@ impl Jwt {
     pub fn new(settings: &JwtSettings) -> Result<Jwt, String> {
         let JwtSettings { method, private_key, public_key, lifetime } = settings;
         let lifetime_s = lifetime.as_secs();
+
         if let Some((algorithm, hash)) = SHARED_ALGORITHMS.iter().find(|(name, _)| name == method) {
             let path = private_key.as_deref().ok_or("sign-method=HS… needs priv-key=FILE with the secret")?;
             // Every byte of the file counts, a line feed too, as in etcd.
-            let key = hmac::Key::new(*hash, &read(path)?);
+            let key = hmac::Key::new(*hash, &read_file(path)?);
             return Ok(Jwt { algorithm, lifetime_s, keys: Keys::Shared(key) });
         }
+
         let Some((algorithm, scheme, verification)) =
             PAIR_ALGORITHMS.into_iter().find(|(name, ..)| name == method)
         else {
             let names = PAIR_ALGORITHMS.iter().map(|(name, ..)| *name);
-            let all: Vec<&str> = names.chain(SHARED_ALGORITHMS.iter().map(|(name, _)| *name)).collect();
-            return Err(format!("sign-method={method} is not available; choose one of {}", all.join(", ")));
+            let supported: Vec<&str> = names.chain(SHARED_ALGORITHMS.iter().map(|(name, _)| *name)).collect();
+            return Err(format!(
+                "sign-method={method} is not available; choose one of {}",
+                supported.join(", ")
+            ));
         };
+
         let private = private_key.as_deref().map(|path| signing_key(path, scheme)).transpose()?;
         let public = match (public_key, &private) {
             (Some(path), _) => public_part(path)?,
             (None, Some(key)) => {
-                let public = key.public_key().ok_or("this kind of key needs pub-key=FILE too")?;
+                let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
                 key_bits(&public)?
             }
             (None, None) => return Err("priv-key=FILE or pub-key=FILE is needed".to_owned()),
         };
+
         let private = private.map(|key| (key, scheme));
         Ok(Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } })
     }
 
     pub fn issue(&self, token: &Token, unix_s: u64) -> Result<String, SignError> {
         let Author { user, auth_revision } = &token.author;
-        let head = json!({ "alg": self.algorithm, "typ": "JWT" });
+        let header = json!({ "alg": self.algorithm, "typ": "JWT" });
         let claims = json!({ "username": user, "revision": auth_revision, "exp": unix_s + self.lifetime_s });
-        let part = |json: Value| URL_SAFE_NO_PAD.encode(json.to_string());
-        let signed = format!("{}.{}", part(head), part(claims));
+
+        let encode = |json: Value| URL_SAFE_NO_PAD.encode(json.to_string());
+        let signed = format!("{}.{}", encode(header), encode(claims));
         let signature = self.sign(signed.as_bytes()).ok_or(SignError)?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// Returns the content of a valid token and the time at which it ends, in Unix seconds.
+    /// Returns the content of a valid token and its expiry time in Unix seconds.
     pub fn read(&self, text: &[u8], unix_s: u64) -> Option<(Token, u64)> {
         let text = std::str::from_utf8(text).ok()?;
         let (signed, signature) = text.rsplit_once('.')?;
-        let (head, claims) = signed.split_once('.')?;
-        let part = |text: &str| -> Option<Value> {
+        let (header, claims) = signed.split_once('.')?;
+        let decode = |text: &str| -> Option<Value> {
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
         };
-        let is_ours = part(head)?.get("alg")?.as_str() == Some(self.algorithm);
-        if !is_ours || !self.verifies(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?) {
+
+        let algorithm_matches = decode(header)?.get("alg")?.as_str() == Some(self.algorithm);
+        if !algorithm_matches || !self.verifies(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?) {
             return None;
         }
-        let claims = part(claims)?;
+
+        let claims = decode(claims)?;
         // Go reads numbers as floating point, and some signers write them so.
         let number = |name: &str| claims.get(name)?.as_f64().map(|number| number as u64);
-        let end = number("exp")?;
+        let expires_s = number("exp")?;
         let author =
             Author { user: claims.get("username")?.as_str()?.to_owned(), auth_revision: number("revision")? };
-        (unix_s < end).then_some((Token { author, index: 0 }, end))
+        (unix_s < expires_s).then_some((Token { author, index: 0 }, expires_s))
     }
 
     fn sign(&self, text: &[u8]) -> Option<Vec<u8>> {
@@ -158,6 +172,7 @@ fn fixed_length(signature: &[u8], length: usize) -> Option<Vec<u8>> {
         let size = usize::from(*rest.get(1)?);
         let number = rest.get(2..2 + size)?;
         rest = rest.get(2 + size..)?;
+
         let digits = number.strip_prefix(&[0]).unwrap_or(number);
         fixed.resize(fixed.len() + length.checked_sub(digits.len())?, 0);
         fixed.extend(digits);
@@ -165,37 +180,41 @@ fn fixed_length(signature: &[u8], length: usize) -> Option<Vec<u8>> {
     Some(fixed)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
 fn signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn SigningKey>, String> {
-    let wrong = |why: String| format!("{} is no private key for this sign-method: {why}", path.display());
-    let key = PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| wrong(error.to_string()))?;
+    let invalid = |cause: String| {
+        format!("{} is not a valid private key for this sign-method: {cause}", path.display())
+    };
+    let key = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| invalid(error.to_string()))?;
     let key =
-        rustls::crypto::ring::sign::any_supported_type(&key).map_err(|error| wrong(error.to_string()))?;
+        rustls::crypto::ring::sign::any_supported_type(&key).map_err(|error| invalid(error.to_string()))?;
+
     match key.choose_scheme(&[scheme]) {
         Some(_) => Ok(key),
-        None => Err(wrong("it is of another kind".to_owned())),
+        None => Err(invalid("wrong key type".to_owned())),
     }
 }
 
 /// Reads a public key, which may also be given as a certificate.
 fn public_part(path: &Path) -> Result<Vec<u8>, String> {
-    let pem = read(path)?;
+    let pem = read_file(path)?;
     if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(&pem) {
         return key_bits(&key);
     }
-    let wrong = |why: String| format!("{} is no public key: {why}", path.display());
-    let certificate = CertificateDer::from_pem_slice(&pem).map_err(|error| wrong(error.to_string()))?;
+
+    let invalid = |cause: String| format!("{} is not a valid public key: {cause}", path.display());
+    let certificate = CertificateDer::from_pem_slice(&pem).map_err(|error| invalid(error.to_string()))?;
     let (_, parsed) =
-        x509_parser::parse_x509_certificate(&certificate).map_err(|error| wrong(error.to_string()))?;
+        x509_parser::parse_x509_certificate(&certificate).map_err(|error| invalid(error.to_string()))?;
     Ok(parsed.public_key().subject_public_key.data.to_vec())
 }
 
 fn key_bits(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
     let parsed = SubjectPublicKeyInfo::from_der(key.as_ref());
-    let (_, parsed) = parsed.map_err(|error| format!("the public key cannot be read: {error}"))?;
+    let (_, parsed) = parsed.map_err(|error| format!("cannot parse the public key: {error}"))?;
     Ok(parsed.subject_public_key.data.to_vec())
 }
 
@@ -218,52 +237,57 @@ mod tests {
     }
 
     #[test]
-    fn what_a_key_signs_its_public_part_verifies() {
-        let home = tempfile::tempdir().unwrap();
+    fn public_key_verifies_signed_tokens() {
+        let dir = tempfile::tempdir().unwrap();
         for (method, algorithm) in [
             ("ES256", &rcgen::PKCS_ECDSA_P256_SHA256),
             ("ES384", &rcgen::PKCS_ECDSA_P384_SHA384),
             ("EdDSA", &rcgen::PKCS_ED25519),
         ] {
             let pair = rcgen::KeyPair::generate_for(algorithm).unwrap();
-            let private = home.path().join("key");
-            let public = home.path().join("pub");
+            let private = dir.path().join("key");
+            let public = dir.path().join("pub");
             std::fs::write(&private, pair.serialize_pem()).unwrap();
             std::fs::write(&public, pair.public_key_pem()).unwrap();
             let signer = jwt(method, Some(&private), None).unwrap();
             let verifier = jwt(method, None, Some(&public)).unwrap();
-            for _several_signatures in 0..50 {
+
+            // ECDSA signatures are random and vary in length.
+            for _ in 0..50 {
                 let text = signer.issue(&token(), 1_000).unwrap();
                 assert_eq!(verifier.read(text.as_bytes(), 1_059), Some((token(), 1_060)), "{method}");
-                assert_eq!(verifier.read(text.as_bytes(), 1_060), None, "its time is over");
+                assert_eq!(verifier.read(text.as_bytes(), 1_060), None, "the token has expired");
             }
             assert!(verifier.issue(&token(), 1_000).is_err(), "there is no key to sign with");
         }
     }
 
     #[test]
-    fn a_shared_secret_signs_as_etcds_does() {
-        let home = tempfile::tempdir().unwrap();
-        let key = home.path().join("key");
+    fn hmac_accepts_only_correctly_signed_tokens() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = dir.path().join("key");
         std::fs::write(&key, "secret\n").unwrap();
         let jwt = jwt("HS256", Some(&key), None).unwrap();
+
         let text = jwt.issue(&token(), 1_000).unwrap();
         assert_eq!(jwt.read(text.as_bytes(), 1_000), Some((token(), 1_060)));
-        let head = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
+
+        let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
         let claims = text.split('.').nth(1).unwrap();
-        assert_eq!(jwt.read(format!("{head}.{claims}.").as_bytes(), 1_000), None, "nobody signed it");
-        for wrong in ["", ".", "..", "a.b.c", &text[..text.len() - 2]] {
-            assert_eq!(jwt.read(wrong.as_bytes(), 1_000), None, "{wrong}");
+        assert_eq!(jwt.read(format!("{header}.{claims}.").as_bytes(), 1_000), None, "the token is unsigned");
+
+        for invalid in ["", ".", "..", "a.b.c", &text[..text.len() - 2]] {
+            assert_eq!(jwt.read(invalid.as_bytes(), 1_000), None, "{invalid}");
         }
     }
 
     #[test]
-    fn unusable_settings_are_explained() {
-        for (method, part) in
+    fn invalid_settings_produce_descriptive_errors() {
+        for (method, expected) in
             [("ES512", "not available"), ("RS256", "is needed"), ("HS256", "needs priv-key")]
         {
-            let refused = jwt(method, None, None).err().unwrap();
-            assert!(refused.contains(part), "{refused}");
+            let error = jwt(method, None, None).err().unwrap();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

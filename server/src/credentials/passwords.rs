@@ -20,10 +20,10 @@ const PASSWORD_BYTES_MAX: usize = 72;
 const WAITING_MAX: usize = 4_000;
 /// Number of pairs that are remembered as matching.
 const MATCHES_MAX: u64 = 10_000;
-/// Time for which wrong passwords of a user count, and how many are free.
+/// Time for which wrong passwords of a user count, and how many cause no delay.
 const FAILURES_FOR: Duration = Duration::from_secs(60);
 const FAILURES_FREE: u32 = 5;
-/// Delay after the first wrong password that is not free. It doubles with each further one, up to
+/// First delay after repeated wrong passwords. It doubles with each further one, up to
 /// [`DELAY_MAX`].
 const DELAY: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(3);
@@ -46,12 +46,12 @@ pub struct Passwords {
 
 impl Passwords {
     /// `cost` is the base-2 logarithm of bcrypt's rounds.
-    pub fn new(cost: u32, dice: &mut Dice) -> Passwords {
+    pub fn new(cost: u32, rng: &mut Dice) -> Passwords {
         Passwords {
             cost,
             threads: OnceCell::new(),
             waiting: AtomicUsize::new(0),
-            digest_key: hmac::Key::new(hmac::HMAC_SHA256, &dice.bytes::<32>()),
+            digest_key: hmac::Key::new(hmac::HMAC_SHA256, &rng.bytes::<32>()),
             matches: Cache::new(MATCHES_MAX),
             failures: Cache::builder().max_capacity(MATCHES_MAX).time_to_live(FAILURES_FOR).build(),
         }
@@ -62,6 +62,7 @@ impl Passwords {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(PasswordError::TooLong);
         }
+
         let cost = self.cost;
         let salt = Dice::from_system().bytes();
         let hashed = self.on_thread(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
@@ -82,32 +83,36 @@ impl Passwords {
         if hash.is_some() && self.matches.contains_key(&digest) {
             return Ok(true);
         }
+
         let failures = self.failures.get(user).unwrap_or(0);
         if let Some(doublings) = failures.checked_sub(FAILURES_FREE) {
             tokio::time::sleep(DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX)).await;
         }
-        let known = hash.is_some();
+
+        let user_exists = hash.is_some();
         let cost = self.cost;
         let matches = self.matches.clone();
         let compare = move || match hash.as_deref().map(std::str::from_utf8) {
             // Many clients may log in as the same user at once. One comparison is enough for all.
             Some(Ok(_)) if matches.contains_key(&digest) => true,
             Some(Ok(hash)) => {
-                let is_right = bcrypt::verify(password, hash).unwrap_or(false);
-                if is_right {
+                let is_correct = bcrypt::verify(password, hash).unwrap_or(false);
+                if is_correct {
                     matches.insert(digest, ());
                 }
-                is_right
+                is_correct
             }
+            // Hash anyway, so that the timing does not reveal whether the user exists.
             _ => bcrypt::hash_with_salt(password, cost, [0; 16]).is_err(),
         };
-        let is_right = self.on_thread(compare).await? && known;
-        if is_right {
+        let is_correct = self.on_thread(compare).await? && user_exists;
+
+        if is_correct {
             self.failures.invalidate(user);
         } else {
             self.failures.insert(user.to_owned(), failures + 1);
         }
-        Ok(is_right)
+        Ok(is_correct)
     }
 
     fn digest(&self, password: &str, hash: &[u8]) -> Bytes {
@@ -122,14 +127,15 @@ impl Passwords {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let place = Place::take(&self.waiting)?;
+        let slot = Place::take(&self.waiting)?;
         let threads = self.threads.get_or_try_init(start).await;
         let threads = threads.map_err(|error| {
-            tracing::warn!(%error, "no thread for passwords");
+            tracing::warn!(%error, "cannot start the password hashing threads");
             PasswordError::Busy
         })?;
-        let done = threads[place.number % threads.len()].work(work).await;
-        done.map_err(|_| PasswordError::Busy)
+
+        let result = threads[slot.number % threads.len()].work(work).await;
+        result.map_err(|_| PasswordError::Busy)
     }
 }
 
@@ -139,7 +145,7 @@ async fn start() -> std::io::Result<Vec<Background>> {
     (0..cores.div_ceil(2)).map(|_| Background::start("passwords")).collect()
 }
 
-/// A place in the queue. Dropping it gives the place back.
+/// A slot in the queue, released on drop.
 struct Place<'a> {
     waiting: &'a AtomicUsize,
     number: usize,
@@ -147,8 +153,8 @@ struct Place<'a> {
 
 impl Place<'_> {
     fn take(waiting: &AtomicUsize) -> Result<Place<'_>, PasswordError> {
-        let place = Place { waiting, number: waiting.fetch_add(1, Ordering::Relaxed) };
-        if place.number >= WAITING_MAX { Err(PasswordError::Busy) } else { Ok(place) }
+        let slot = Place { waiting, number: waiting.fetch_add(1, Ordering::Relaxed) };
+        if slot.number >= WAITING_MAX { Err(PasswordError::Busy) } else { Ok(slot) }
     }
 }
 
@@ -167,22 +173,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_password_matches_its_own_hash_alone() {
+    async fn password_matches_only_its_own_hash() {
         let passwords = passwords();
         let hash = passwords.hash("secret".to_owned()).await.unwrap();
         assert!(hash.starts_with(b"$2"));
-        for _again in 0..2 {
+
+        // The second round hits the cache.
+        for _ in 0..2 {
             assert_eq!(passwords.verify("u", "secret".to_owned(), Some(hash.clone())).await, Ok(true));
             assert_eq!(passwords.verify("u", "Secret".to_owned(), Some(hash.clone())).await, Ok(false));
             assert_eq!(passwords.verify("u", "secret".to_owned(), None).await, Ok(false));
         }
+
         let other = passwords.hash("secret".to_owned()).await.unwrap();
         assert_ne!(hash, other, "the salt is random");
         assert_eq!(passwords.verify("u", String::new(), Some("no hash".into())).await, Ok(false));
     }
 
     #[tokio::test]
-    async fn all_72_bytes_count_and_more_are_refused() {
+    async fn password_limit_is_72_significant_bytes() {
         let passwords = passwords();
         let hash = passwords.hash("x".repeat(72)).await.unwrap();
         assert_eq!(passwords.verify("u", "x".repeat(71) + "y", Some(hash)).await, Ok(false));
@@ -190,17 +199,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn guessing_takes_ever_longer_and_delays_nobody_else() {
+    async fn repeated_failures_delay_only_the_affected_user() {
         let passwords = passwords();
         let hash = passwords.hash("secret".to_owned()).await.unwrap();
         let attempt = async |user: &str, password: &str| {
-            let since = tokio::time::Instant::now();
+            let started = tokio::time::Instant::now();
             let outcome = passwords.verify(user, password.to_owned(), Some(hash.clone())).await;
-            (outcome, since.elapsed())
+            (outcome, started.elapsed())
         };
+
         for guess in 0..100 {
             assert_eq!(attempt("u", &guess.to_string()).await.0, Ok(false));
         }
+
         assert!(attempt("u", "another").await.1 >= DELAY_MAX);
         assert!(attempt("other", "wrong").await.1 < DELAY_MAX);
         assert_eq!(attempt("other", "secret").await.0, Ok(true));

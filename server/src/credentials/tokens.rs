@@ -1,11 +1,11 @@
-//! The tokens that a login gives. They are signed and not stored, so any member accepts them, also
+//! Authentication tokens. They are signed and not stored, so any member accepts them, also
 //! after a restart or a change of leader. The signing key is part of the replicated state.
 //!
 //! ```text
 //!  version u8 │ issued u64 (Unix ms) │ revision u64 │ index u64 │ user's name │ HMAC-SHA-256     in base64
 //! ```
 //!
-//! A token ends when it was not used for the configured time. Each member remembers for itself when
+//! A token expires when it was not used for the configured time. Each member tracks when
 //! a token was last used; one that it does not remember counts from when it was issued.
 
 use std::sync::Arc;
@@ -51,10 +51,10 @@ enum Kind {
     },
     Jwt {
         jwt: Box<Jwt>,
-        /// Verified tokens, with the time at which they end in Unix seconds.
+        /// Verified tokens, with their expiry time in Unix seconds.
         verified: Cache<Box<[u8]>, (Arc<Token>, u64)>,
     },
-    /// A login gives an empty token, which nobody accepts. Users have certificates.
+    /// Authentication returns an empty token, which is never accepted. Users need certificates.
     None,
 }
 
@@ -84,30 +84,32 @@ impl Tokens {
         }
     }
 
-    /// Returns a time for remembering a token briefly.
+    /// Returns the coarse time for short-lived token caches.
     pub fn coarse_ms(&self) -> u64 {
         self.clock.coarse_ms()
     }
 
-    /// Returns the content of a token, or `None` if it is invalid or its time is over.
+    /// Returns the content of a token, or `None` if it is invalid or has expired.
     pub fn read(&self, text: &[u8], key: &[u8]) -> Option<Arc<Token>> {
         match &self.kind {
             Kind::Own { lifetime_ms, used } => {
                 if let Some(token) = used.get(text) {
                     return Some(token);
                 }
+
                 let token = Arc::new(self.verify(text, key, *lifetime_ms)?);
                 used.insert(text.into(), token.clone());
                 Some(token)
             }
             Kind::Jwt { jwt, verified } => {
                 let unix_s = self.clock.unix_ms() / 1000;
-                if let Some((token, end)) = verified.get(text) {
-                    return (unix_s < end).then_some(token);
+                if let Some((token, expires_s)) = verified.get(text) {
+                    return (unix_s < expires_s).then_some(token);
                 }
-                let (token, end) = jwt.read(text, unix_s)?;
+
+                let (token, expires_s) = jwt.read(text, unix_s)?;
                 let token = Arc::new(token);
-                verified.insert(text.into(), (token.clone(), end));
+                verified.insert(text.into(), (token.clone(), expires_s));
                 Some(token)
             }
             Kind::None => None,
@@ -120,6 +122,7 @@ impl Tokens {
             bytes.extend(number.to_be_bytes());
         }
         bytes.extend(token.author.user.as_bytes());
+
         let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &bytes);
         bytes.extend(signature.as_ref());
         URL_SAFE_NO_PAD.encode(bytes)
@@ -129,17 +132,23 @@ impl Tokens {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (signed, signature) = bytes.split_at_checked(bytes.len().checked_sub(SIGNATURE_BYTES)?)?;
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), signed, signature).ok()?;
-        let (head, user) = signed.split_at_checked(HEAD_BYTES)?;
-        if head[0] != VERSION {
+
+        let (header, user) = signed.split_at_checked(HEAD_BYTES)?;
+        if header[0] != VERSION {
             return None;
         }
-        let number = |at: usize| head[at..at + 8].try_into().map(u64::from_be_bytes).ok();
+        let read_u64 = |offset: usize| header[offset..offset + 8].try_into().map(u64::from_be_bytes).ok();
+        let issued_ms = read_u64(1)?;
+        let auth_revision = read_u64(9)?;
+        let index = read_u64(17)?;
+
         // Clocks of members differ a little, so a token may come from the future.
-        if self.clock.unix_ms().saturating_sub(number(1)?) >= lifetime_ms {
+        if self.clock.unix_ms().saturating_sub(issued_ms) >= lifetime_ms {
             return None;
         }
-        let author = Author { user: String::from_utf8(user.to_vec()).ok()?, auth_revision: number(9)? };
-        Some(Token { author, index: number(17)? })
+
+        let author = Author { user: String::from_utf8(user.to_vec()).ok()?, auth_revision };
+        Some(Token { author, index })
     }
 }
 
@@ -161,30 +170,33 @@ mod tests {
     }
 
     #[test]
-    fn every_member_with_the_key_reads_a_token() {
+    fn token_is_valid_on_every_member_with_the_key() {
         let clock = Arc::new(ManualClock::starting_at(1_000_000));
-        let one = tokens(&clock);
+        let issuer = tokens(&clock);
         let other = tokens(&clock);
-        let text = one.issue(&token(), b"key").unwrap();
-        assert_eq!(other.read(text.as_bytes(), b"key").as_deref(), Some(&token()));
-        assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "it fits into a header");
 
-        let issued = one.issue(&token(), b"key").unwrap();
+        let text = issuer.issue(&token(), b"key").unwrap();
+        assert_eq!(other.read(text.as_bytes(), b"key").as_deref(), Some(&token()));
+        assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "the token must be a valid header value");
+
+        let issued = issuer.issue(&token(), b"key").unwrap();
         clock.advance(HOUR.as_millis() as u64);
-        assert!(other.read(text.as_bytes(), b"key").is_some(), "it was used meanwhile");
-        assert!(one.read(issued.as_bytes(), b"key").is_none(), "its time is over");
+        assert!(other.read(text.as_bytes(), b"key").is_some(), "a recently used token stays valid");
+        assert!(issuer.read(issued.as_bytes(), b"key").is_none(), "an unused token expires");
     }
 
     #[test]
-    fn a_changed_or_foreign_token_is_refused() {
+    fn modified_or_foreign_token_is_rejected() {
         let tokens = tokens(&Arc::new(ManualClock::starting_at(1_000_000)));
         let text = tokens.issue(&token(), b"key").unwrap();
         assert!(tokens.read(text.as_bytes(), b"other key").is_none());
-        for at in 0..text.len() - 1 {
+
+        for offset in 0..text.len() - 1 {
             let mut changed = text.clone().into_bytes();
-            changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
-            assert!(tokens.read(&changed, b"key").is_none(), "changed at {at}");
+            changed[offset] = if changed[offset] == b'A' { b'B' } else { b'A' };
+            assert!(tokens.read(&changed, b"key").is_none(), "changed at {offset}");
         }
+
         for length in 0..text.len() {
             assert!(tokens.read(&text.as_bytes()[..length], b"key").is_none(), "cut at {length}");
         }

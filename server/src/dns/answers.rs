@@ -1,4 +1,4 @@
-//! Chooses the records that answer a question, and their order.
+//! Chooses the records that answer a query, and their order.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,68 +10,71 @@ use super::message::{
 use super::names;
 use crate::ids::Dice;
 
-/// Shuffles the places, so that each comes first as often as its weight says. Clients that take the
-/// first answer then spread as they should.
-pub fn shuffle(places: &mut [Place], dice: &mut Dice) {
-    // The smallest of several exponential times belongs to each place in proportion to its rate.
-    let mut draw = |place: &Place| {
-        let chance = (dice.below(1 << 52) + 1) as f64 / (1_u64 << 52) as f64;
-        -chance.ln() / f64::from(place.weight).max(f64::MIN_POSITIVE)
+/// Shuffles the targets so that each comes first in proportion to its weight. This balances clients
+/// that use only the first record.
+pub fn shuffle(targets: &mut [Place], rng: &mut Dice) {
+    // The smallest of several exponential times belongs to each target in proportion to its rate.
+    let mut draw = |target: &Place| {
+        let uniform = (rng.below(1 << 52) + 1) as f64 / (1_u64 << 52) as f64;
+        -uniform.ln() / f64::from(target.weight).max(f64::MIN_POSITIVE)
     };
-    let mut drawn: Vec<(f64, Place)> = places.iter().map(|place| (draw(place), place.clone())).collect();
-    drawn.sort_by(|(one, _), (other, _)| one.total_cmp(other));
-    for (place, (_, next)) in places.iter_mut().zip(drawn) {
-        *place = next;
+
+    let mut drawn: Vec<(f64, Place)> = targets.iter().map(|target| (draw(target), target.clone())).collect();
+    drawn.sort_by(|(left, _), (right, _)| left.total_cmp(right));
+
+    for (target, (_, next)) in targets.iter_mut().zip(drawn) {
+        *target = next;
     }
 }
 
-/// Writes the records for these places. Returns whether some did not fit.
+/// Writes the records for these targets. Returns whether some did not fit.
 pub fn write(
-    answer: &mut Answer,
-    question: &Question,
-    places: &[Place],
+    response: &mut Answer,
+    query: &Question,
+    targets: &[Place],
     domain: &[String],
     ttl_s: u32,
 ) -> bool {
-    match question.kind {
-        A | AAAA | CNAME => write_addresses(answer, question.kind, places, ttl_s),
-        SRV => write_services(answer, places, domain, ttl_s),
+    match query.kind {
+        A | AAAA | CNAME => write_addresses(response, query.kind, targets, ttl_s),
+        SRV => write_services(response, targets, domain, ttl_s),
         TXT => {
-            let data = places.iter().map(|place| texts(place.texts.iter().map(String::as_str)));
-            write_all(answer, data.map(|data| (TXT, data)), ttl_s)
+            let data = targets.iter().map(|target| texts(target.texts.iter().map(String::as_str)));
+            write_all(response, data.map(|data| (TXT, data)), ttl_s)
         }
         // RFC 8482: one small record instead of all.
-        ANY => write_all(answer, [(HINFO, texts(["RFC8482", ""]))].into_iter(), ttl_s),
+        ANY => write_all(response, [(HINFO, texts(["RFC8482", ""]))].into_iter(), ttl_s),
         _ => false,
     }
 }
 
-fn write_all(answer: &mut Answer, records: impl Iterator<Item = (u16, Vec<u8>)>, ttl_s: u32) -> bool {
+fn write_all(response: &mut Answer, records: impl Iterator<Item = (u16, Vec<u8>)>, ttl_s: u32) -> bool {
     for (kind, data) in records {
-        if answer.push(Section::Answers, Owner::Question, kind, ttl_s, &data).is_none() {
+        if response.push(Section::Answers, Owner::Question, kind, ttl_s, &data).is_none() {
             return true;
         }
     }
     false
 }
 
-fn write_addresses(answer: &mut Answer, wanted: u16, places: &[Place], ttl_s: u32) -> bool {
-    let address = |place: &Place| match place.host {
+fn write_addresses(response: &mut Answer, record_type: u16, targets: &[Place], ttl_s: u32) -> bool {
+    let address = |target: &Place| match target.host {
         Host::Address(address) => Some(address),
         Host::Name(_) => None,
     };
     let mut seen = BTreeSet::new();
-    let mut addresses = places.iter().filter_map(address).filter(|address| seen.insert(*address)).peekable();
+    let mut addresses = targets.iter().filter_map(address).filter(|address| seen.insert(*address)).peekable();
     if addresses.peek().is_some() {
-        let records = addresses.map(record).filter(|(kind, _)| *kind == wanted);
-        return write_all(answer, records, ttl_s);
+        let records = addresses.map(record).filter(|(kind, _)| *kind == record_type);
+        return write_all(response, records, ttl_s);
     }
-    // A name can stand for only one other name.
-    let other = places.iter().find_map(|place| match &place.host {
+
+    // A name can have only one CNAME record.
+    let alias = targets.iter().find_map(|target| match &target.host {
         Host::Name(host) => name(host.trim_end_matches('.').split('.')),
         Host::Address(_) => None,
     });
-    write_all(answer, other.into_iter().map(|data| (CNAME, data)), ttl_s)
+    write_all(response, alias.into_iter().map(|data| (CNAME, data)), ttl_s)
 }
 
 /// Returns the type and data of an address record.
@@ -82,33 +85,35 @@ pub fn record(address: IpAddr) -> (u16, Vec<u8>) {
     }
 }
 
-/// Writes SRV records, and the addresses of their targets as far as there is room.
-fn write_services(answer: &mut Answer, places: &[Place], domain: &[String], ttl_s: u32) -> bool {
+/// Writes SRV records, and the addresses of their targets as far as they fit.
+fn write_services(response: &mut Answer, targets: &[Place], domain: &[String], ttl_s: u32) -> bool {
     const PRIORITY: u16 = 1;
     let domain = domain.iter().map(String::as_str);
-    let mut targets = Vec::new();
-    for Place { host, port, weight, .. } in places {
-        let target = match host {
+    let mut name_offsets = Vec::new();
+    for Place { host, port, weight, .. } in targets {
+        let target_name = match host {
             Host::Name(host) => name(host.trim_end_matches('.').split('.')),
             Host::Address(address) => {
                 message::name([names::digits(*address).as_str(), "addr"].into_iter().chain(domain.clone()))
             }
         };
-        let Some(target) = target else { continue };
+        let Some(target_name) = target_name else { continue };
+
         let mut data: Vec<u8> =
             [PRIORITY, *weight, *port].iter().flat_map(|number| number.to_be_bytes()).collect();
-        let head = data.len();
-        data.extend(target);
-        match answer.push(Section::Answers, Owner::Question, SRV, ttl_s, &data) {
-            Some(start) => targets.push((start + head, host)),
+        let prefix_bytes = data.len();
+        data.extend(target_name);
+        match response.push(Section::Answers, Owner::Question, SRV, ttl_s, &data) {
+            Some(start) => name_offsets.push((start + prefix_bytes, host)),
             None => return true,
         }
     }
-    for (place, host) in targets {
+
+    for (offset, host) in name_offsets {
         if let Host::Address(address) = host {
             let (kind, data) = record(*address);
-            // Clients ask for what is missing.
-            let _ = answer.push(Section::Additional, Owner::At(place), kind, ttl_s, &data);
+            // Clients query for addresses that do not fit.
+            let _ = response.push(Section::Additional, Owner::At(offset), kind, ttl_s, &data);
         }
     }
     false
@@ -121,21 +126,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_place_is_drawn_by_weight() {
-        let place = |last: u8, weight| Place {
+    fn first_target_is_chosen_by_weight() {
+        let target = |last: u8, weight| Place {
             host: Host::Address([10, 0, 0, last].into()),
             port: 80,
             weight,
             texts: Vec::new(),
         };
-        let mut dice = Dice::seeded(1);
+
+        let mut rng = Dice::seeded(1);
         let mut first = [0; 3];
         for _ in 0..10_000 {
-            let mut places = [place(0, 300), place(1, 100), place(2, 0)];
-            shuffle(&mut places, &mut dice);
-            let Host::Address(IpAddr::V4(address)) = places[0].host else { panic!("it has an address") };
+            let mut targets = [target(0, 300), target(1, 100), target(2, 0)];
+            shuffle(&mut targets, &mut rng);
+            let Host::Address(IpAddr::V4(address)) = targets[0].host else {
+                panic!("expected an IPv4 address")
+            };
             first[usize::from(address.octets()[3])] += 1;
         }
+
         assert!((7_300..7_700).contains(&first[0]) && first[2] == 0, "{first:?}");
     }
 }

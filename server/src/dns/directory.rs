@@ -18,7 +18,7 @@ use crate::clock::Clock;
 use crate::node::{LocalStore, Node, registry};
 use crate::{bulk, offload};
 
-/// Time for which found instances are used again. Clients keep answers for longer.
+/// Time for which instances are cached. Clients cache responses for longer.
 const FRESH_MS: u64 = 1_000;
 /// Maximum number of services whose instances are kept for that time.
 const KEPT_MAX: usize = 1_000;
@@ -29,7 +29,7 @@ pub struct Place {
     pub host: Host,
     pub port: u16,
     pub weight: u16,
-    /// Facts for TXT records.
+    /// Strings for TXT records.
     pub texts: Vec<String>,
 }
 
@@ -64,37 +64,40 @@ impl Directory {
     }
 
     /// Returns where the selected instances are reached, or `None` if there is no such service.
-    pub async fn service(&self, wanted: &Selection) -> Result<Option<Vec<Place>>, Error> {
-        let instances = self.instances(&wanted.service).await?;
+    pub async fn service(&self, selection: &Selection) -> Result<Option<Vec<Place>>, Error> {
+        let instances = self.instances(&selection.service).await?;
         offload::charge(instances.len()).await;
-        if instances.is_empty() && !self.exists(&["services", &wanted.service]).await? {
+        if instances.is_empty() && !self.exists(&["services", &selection.service]).await? {
             return Ok(None);
         }
-        let has_tag = |instance: &&Instance| wanted.tag.as_ref().is_none_or(|tag| has_tag(instance, tag));
-        let places =
-            instances.iter().filter(has_tag).filter_map(|one| place(one, wanted.endpoint.as_deref()));
-        Ok(Some(places.collect()))
+
+        let has_tag = |instance: &&Instance| selection.tag.as_ref().is_none_or(|tag| has_tag(instance, tag));
+        let targets = instances
+            .iter()
+            .filter(has_tag)
+            .filter_map(|instance| place(instance, selection.endpoint.as_deref()));
+        Ok(Some(targets.collect()))
     }
 
-    /// Returns the instances that get work.
+    /// Returns the instances that receive traffic.
     async fn instances(&self, service: &str) -> Result<Arc<[Instance]>, Error> {
         let entry = self.entry(service);
-        let found = entry.get_or_try_init(|| async {
+        let cached = entry.get_or_try_init(|| async {
             let instances = self.registry.routable(service).await?.into();
             Ok::<_, Failure>(Found { at_ms: self.clock.now_ms(), instances })
         });
-        Ok(found.await?.instances.clone())
+        Ok(cached.await?.instances.clone())
     }
 
     /// Returns the cache entry of a service, which is empty or fresh.
     fn entry(&self, service: &str) -> Arc<OnceCell<Found>> {
-        let mut recent = self.recent.lock();
-        if recent.len() >= KEPT_MAX {
-            bulk::discard(std::mem::take(&mut *recent));
+        let mut cache = self.recent.lock();
+        if cache.len() >= KEPT_MAX {
+            bulk::discard(std::mem::take(&mut *cache));
         }
 
-        let entry = recent.entry(service.to_owned()).or_default();
-        if entry.get().is_some_and(|found| self.clock.now_ms().saturating_sub(found.at_ms) >= FRESH_MS) {
+        let entry = cache.entry(service.to_owned()).or_default();
+        if entry.get().is_some_and(|cached| self.clock.now_ms().saturating_sub(cached.at_ms) >= FRESH_MS) {
             bulk::discard(std::mem::take(entry));
         }
         entry.clone()
@@ -108,6 +111,7 @@ impl Directory {
         let Some(holder) = self.read(key, range_end).await?.kvs.pop() else {
             return Ok(self.exists(&["elections", election]).await?.then_some(None));
         };
+
         let term = self.read(root.key(&["election", election, "term", "now"]), Vec::new()).await?;
         let term = term.kvs.first().and_then(|record| ElectionTerm::decode(&record.value[..]).ok());
         let value = match term.filter(|term| term.seq > 0) {
@@ -128,36 +132,38 @@ impl Directory {
     }
 }
 
-/// Returns whether an instance has this label, version or zone. Questions are in lower case.
+/// Returns whether an instance has this label, version or zone. Query names are in lower case.
 fn has_tag(instance: &Instance, tag: &str) -> bool {
     let Some(registration) = &instance.registration else { return false };
-    let mut own = registration.labels.keys().chain([&registration.version, &registration.zone]);
-    own.any(|own| own.eq_ignore_ascii_case(tag))
+    let mut tags = registration.labels.keys().chain([&registration.version, &registration.zone]);
+    tags.any(|candidate| candidate.eq_ignore_ascii_case(tag))
 }
 
-/// Returns where an instance is reached. `wanted`: at the endpoint with this name or protocol, or at
-/// its first one if this is a tag or names only the transport.
-fn place(instance: &Instance, wanted: Option<&str>) -> Option<Place> {
+/// Returns the instance's endpoint whose name or protocol is `selector`. Returns the first endpoint
+/// if `selector` is a tag or only a transport.
+fn place(instance: &Instance, selector: Option<&str>) -> Option<Place> {
     let registration = instance.registration.as_ref()?;
     let first = registration.endpoints.first();
-    let endpoint = match wanted {
+    let endpoint = match selector {
         None => first?,
-        Some(wanted) => {
+        Some(selector) => {
             let named = registration.endpoints.iter().find(|endpoint| {
-                [&endpoint.name, &endpoint.protocol].iter().any(|own| own.eq_ignore_ascii_case(wanted))
+                [&endpoint.name, &endpoint.protocol].iter().any(|label| label.eq_ignore_ascii_case(selector))
             });
-            let is_any = matches!(wanted, "tcp" | "udp") || has_tag(instance, wanted);
+            let is_any = matches!(selector, "tcp" | "udp") || has_tag(instance, selector);
             named.or(first.filter(|_| is_any))?
         }
     };
-    let facts = [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
+
+    let attributes =
+        [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
     let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
-    let facts = facts.into_iter().filter(|(_, value)| !value.is_empty()).chain(labels);
+    let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty()).chain(labels);
     Some(Place {
         host: host(&endpoint.host),
         port: u16::try_from(endpoint.port).unwrap_or_default(),
         weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
-        texts: facts.map(|(name, value)| format!("{name}={value}")).collect(),
+        texts: attributes.map(|(name, value)| format!("{name}={value}")).collect(),
     })
 }
 
@@ -166,16 +172,18 @@ fn host(text: &str) -> Host {
     address.map_or_else(|_| Host::Name(text.to_ascii_lowercase()), Host::Address)
 }
 
-/// Returns the place that a leader's value names: `10.0.0.1:5432`, a host alone, or a URL.
+/// Parses a leader's value: `10.0.0.1:5432`, a host alone, or a URL.
 fn published(value: &str) -> Option<Place> {
     let address = value.split_once("://").map_or(value, |(_, rest)| rest);
     let address = address.split(['/', '?']).next().unwrap_or_default();
     let address = address.rsplit_once('@').map_or(address, |(_, host)| host);
+
     let (name, port) = match address.rsplit_once(':') {
-        // An address of version 6 without a port has colons, too.
+        // An IPv6 address without a port has colons, too.
         Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port.parse().ok()?),
         _ => (address, 0),
     };
+
     let is_host = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte))
     };
@@ -191,18 +199,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_publishes_its_address_in_many_ways() {
-        let at = |value: &str| published(value).map(|place| (place.host, place.port));
-        let ten = Host::Address("10.0.0.1".parse().unwrap());
+    fn leader_value_parses_as_address_host_or_url() {
+        let parse = |value: &str| published(value).map(|target| (target.host, target.port));
+        let ipv4 = Host::Address("10.0.0.1".parse().unwrap());
+
         for value in ["10.0.0.1:5432", "postgres://me:secret@10.0.0.1:5432/db?x=y"] {
-            assert_eq!(at(value), Some((ten.clone(), 5432)), "{value}");
+            assert_eq!(parse(value), Some((ipv4.clone(), 5432)), "{value}");
         }
-        assert_eq!(at("10.0.0.1"), Some((ten, 0)));
-        assert_eq!(at("[::1]:80"), Some((Host::Address("::1".parse().unwrap()), 80)));
-        assert_eq!(at("2001:db8::7"), Some((Host::Address("2001:db8::7".parse().unwrap()), 0)));
-        assert_eq!(at("Node-1.example.com:80"), Some((Host::Name("node-1.example.com".to_owned()), 80)));
-        for nonsense in ["", "{\"a\": 1}", "a b", "a:b"] {
-            assert_eq!(at(nonsense), None, "{nonsense}");
+        assert_eq!(parse("10.0.0.1"), Some((ipv4, 0)));
+        assert_eq!(parse("[::1]:80"), Some((Host::Address("::1".parse().unwrap()), 80)));
+        assert_eq!(parse("2001:db8::7"), Some((Host::Address("2001:db8::7".parse().unwrap()), 0)));
+        assert_eq!(parse("Node-1.example.com:80"), Some((Host::Name("node-1.example.com".to_owned()), 80)));
+
+        for invalid in ["", "{\"a\": 1}", "a b", "a:b"] {
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 
@@ -220,7 +230,8 @@ mod tests {
             ..Registration::default()
         };
         let instance = Instance { registration: Some(registration), ..Instance::default() };
-        let port = |wanted| place(&instance, wanted).map(|place| place.port);
+        let port = |selector| place(&instance, selector).map(|target| target.port);
+
         assert_eq!([None, Some("tcp"), Some("http"), Some("canary")].map(port), [Some(80); 4]);
         assert_eq!(port(Some("metrics")), Some(9100));
         assert_eq!(port(Some("grpc")), None);

@@ -1,6 +1,6 @@
-//! Reads questions and writes answers in the format of the DNS (RFC 1035, and RFC 6891 for sizes).
-//! Only what a server of one domain needs, so that every byte that a stranger sends is looked at in
-//! this file. Tests read its answers with a library.
+//! The DNS wire format (RFC 1035, and RFC 6891 for EDNS sizes). Implements only what an
+//! authoritative server for one zone needs, so all untrusted input is parsed in this file. Tests
+//! decode the responses with a DNS library.
 
 pub const A: u16 = 1;
 pub const NS: u16 = 2;
@@ -18,8 +18,7 @@ const IN: u16 = 1;
 const ANY_CLASS: u16 = 255;
 
 const HEADER_BYTES: usize = 12;
-/// Size of an answer over UDP for clients that name none, and the largest one for others: it passes
-/// every network whole.
+/// Maximum size of a UDP response without EDNS, and with it. The latter avoids IP fragmentation.
 const UDP_BYTES: usize = 512;
 const UDP_BYTES_MAX: usize = 1_232;
 pub const TCP_BYTES_MAX: usize = u16::MAX as usize;
@@ -47,7 +46,7 @@ pub enum Code {
     Refused = 5,
 }
 
-/// A question.
+/// A DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     id: u16,
@@ -58,54 +57,58 @@ pub struct Question {
     /// The name in lower case.
     pub labels: Vec<String>,
     pub kind: u16,
-    /// Size of the answers that the client accepts over UDP; `None` if it has not said so.
+    /// The client's EDNS payload size, if it sent one.
     udp_bytes: Option<u16>,
 }
 
 impl Question {
     /// Returns the name without its first labels, as the owner of a record.
     pub fn parent(&self, labels: usize) -> Owner {
-        let mut at = 0;
+        let mut offset = 0;
         for _ in 0..labels {
-            at += 1 + usize::from(self.sent[at]);
+            offset += 1 + usize::from(self.sent[offset]);
         }
-        Owner::At(HEADER_BYTES + at)
+        Owner::At(HEADER_BYTES + offset)
     }
 }
 
 /// Reads a packet.
 ///
 /// # Errors
-/// Returns the answer to a packet that is no question, or `None` if it deserves none.
+/// Returns the error response to an invalid query, or `None` if the packet is ignored.
 pub fn read(packet: &[u8]) -> Result<Question, Option<Vec<u8>>> {
     let Some((header, rest)) = packet.split_at_checked(HEADER_BYTES) else { return Err(None) };
-    let number = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-    let id = number(0);
-    let flags = number(2);
-    // An answer is never answered, or two servers could keep each other busy for ever.
+    let field = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
+    let id = field(0);
+    let flags = field(2);
+
+    // Ignore responses, or two servers could keep each other busy forever.
     if flags & RESPONSE != 0 {
         return Err(None);
     }
-    let refusal = |code: Code| Err(Some(bare(id, flags, code)));
+
+    let reject = |code: Code| Err(Some(bare(id, flags, code)));
     if flags & OPERATION != 0 {
-        return refusal(Code::NotImplemented);
+        return reject(Code::NotImplemented);
     }
-    let [questions, answers, authorities, additional] = [4, 6, 8, 10].map(number);
-    if questions != 1 || answers != 0 || authorities != 0 {
-        return refusal(Code::Malformed);
+    let [question_count, answer_count, authority_count, additional_count] = [4, 6, 8, 10].map(field);
+    if question_count != 1 || answer_count != 0 || authority_count != 0 {
+        return reject(Code::Malformed);
     }
+
     let mut reader = Reader(rest);
     let question = reader.name().and_then(|labels| Some((labels, reader.number()?, reader.number()?)));
-    let Some((labels, kind, class)) = question else { return refusal(Code::Malformed) };
+    let Some((labels, kind, class)) = question else { return reject(Code::Malformed) };
     if class != IN && class != ANY_CLASS {
-        return refusal(Code::NotImplemented);
+        return reject(Code::NotImplemented);
     }
-    let sent = rest[..rest.len() - reader.0.len()].to_vec();
-    let Some(udp_bytes) = reader.udp_bytes(additional) else { return refusal(Code::Malformed) };
-    Ok(Question { id, flags: flags & RECURSION_DESIRED, sent, labels, kind, udp_bytes })
+
+    let raw_question = rest[..rest.len() - reader.0.len()].to_vec();
+    let Some(udp_bytes) = reader.udp_bytes(additional_count) else { return reject(Code::Malformed) };
+    Ok(Question { id, flags: flags & RECURSION_DESIRED, sent: raw_question, labels, kind, udp_bytes })
 }
 
-/// Returns an answer without a question.
+/// Returns a response that consists only of a header.
 fn bare(id: u16, flags: u16, code: Code) -> Vec<u8> {
     let flags = RESPONSE | (flags & (OPERATION | RECURSION_DESIRED)) | code as u16;
     [id, flags, 0, 0, 0, 0].iter().flat_map(|number| number.to_be_bytes()).collect()
@@ -126,7 +129,7 @@ impl<'a> Reader<'a> {
         Some(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    /// Reads a name without references, as questions have them.
+    /// Reads a name without compression pointers, which queries do not use.
     fn name(&mut self) -> Option<Vec<String>> {
         let mut labels = Vec::new();
         let mut length = 1;
@@ -135,6 +138,7 @@ impl<'a> Reader<'a> {
             if count == 0 {
                 return Some(labels);
             }
+
             length += count + 1;
             if count > LABEL_BYTES_MAX || length > NAME_BYTES_MAX {
                 return None;
@@ -153,6 +157,7 @@ impl<'a> Reader<'a> {
             self.take(4)?;
             let length = usize::from(self.number()?);
             self.take(length)?;
+
             if kind == OPT {
                 size = Some(class);
             }
@@ -166,11 +171,11 @@ impl<'a> Reader<'a> {
 pub enum Owner {
     /// The name in the question.
     Question,
-    /// The name at this place of the answer.
+    /// The name at this offset of the response.
     At(usize),
 }
 
-/// An answer that is being written. It contains only whole records.
+/// A response that is being written. It contains only whole records.
 pub struct Answer {
     bytes: Vec<u8>,
     bytes_max: usize,
@@ -179,7 +184,7 @@ pub struct Answer {
     has_size: bool,
 }
 
-/// Sections of an answer, in their order.
+/// Sections of a response, in their order.
 #[derive(Clone, Copy, Debug)]
 pub enum Section {
     Answers = 0,
@@ -188,23 +193,24 @@ pub enum Section {
 }
 
 impl Answer {
-    pub fn over_udp(question: &Question) -> Answer {
-        let accepted = question.udp_bytes.map_or(UDP_BYTES, usize::from);
-        Answer::new(question, accepted.clamp(UDP_BYTES, UDP_BYTES_MAX))
+    pub fn over_udp(query: &Question) -> Answer {
+        let accepted = query.udp_bytes.map_or(UDP_BYTES, usize::from);
+        Answer::new(query, accepted.clamp(UDP_BYTES, UDP_BYTES_MAX))
     }
 
-    pub fn over_tcp(question: &Question) -> Answer {
-        Answer::new(question, TCP_BYTES_MAX)
+    pub fn over_tcp(query: &Question) -> Answer {
+        Answer::new(query, TCP_BYTES_MAX)
     }
 
-    fn new(question: &Question, bytes_max: usize) -> Answer {
-        let has_size = question.udp_bytes.is_some();
-        let flags = RESPONSE | AUTHORITATIVE | question.flags;
-        let header = [question.id, flags, 1, 0, 0, 0];
+    fn new(query: &Question, bytes_max: usize) -> Answer {
+        let has_edns = query.udp_bytes.is_some();
+        let flags = RESPONSE | AUTHORITATIVE | query.flags;
+        let header = [query.id, flags, 1, 0, 0, 0];
         let mut bytes: Vec<u8> = header.iter().flat_map(|number| number.to_be_bytes()).collect();
-        bytes.extend_from_slice(&question.sent);
-        let bytes_max = if has_size { bytes_max - OPT_BYTES } else { bytes_max };
-        Answer { bytes, bytes_max, counts: [0; 3], has_size }
+        bytes.extend_from_slice(&query.sent);
+
+        let bytes_max = if has_edns { bytes_max - OPT_BYTES } else { bytes_max };
+        Answer { bytes, bytes_max, counts: [0; 3], has_size: has_edns }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -215,7 +221,7 @@ impl Answer {
         self.bytes_max > UDP_BYTES_MAX
     }
 
-    /// Appends a record. Returns the place of its data, or `None` if there is no room for it.
+    /// Appends a record. Returns the offset of its data, or `None` if it does not fit.
     pub fn push(
         &mut self,
         section: Section,
@@ -224,36 +230,41 @@ impl Answer {
         ttl_s: u32,
         data: &[u8],
     ) -> Option<usize> {
-        let place = match owner {
+        let offset = match owner {
             Owner::Question => HEADER_BYTES,
-            Owner::At(place) => place,
+            Owner::At(offset) => offset,
         };
-        // A reference to a name has 14 bits.
-        let place = u16::try_from(place).ok().filter(|place| *place < 1 << 14)?;
+        // A compression pointer has 14 bits.
+        let offset = u16::try_from(offset).ok().filter(|offset| *offset < 1 << 14)?;
+
         let start = self.bytes.len() + 12;
         let length = u16::try_from(data.len()).ok()?;
         if start + data.len() > self.bytes_max {
             return None;
         }
-        self.bytes.extend_from_slice(&(0xc000 | place).to_be_bytes());
+
+        self.bytes.extend_from_slice(&(0xc000 | offset).to_be_bytes());
         self.bytes.extend_from_slice(&kind.to_be_bytes());
         self.bytes.extend_from_slice(&IN.to_be_bytes());
         self.bytes.extend_from_slice(&ttl_s.to_be_bytes());
         self.bytes.extend_from_slice(&length.to_be_bytes());
         self.bytes.extend_from_slice(data);
+
         self.counts[section as usize] += 1;
         Some(start)
     }
 
-    /// `is_cut`: there were more records than fit, so the client should ask again over TCP.
-    pub fn finish(mut self, code: Code, is_cut: bool) -> Vec<u8> {
+    /// Completes the response. `is_truncated` tells the client to retry over TCP.
+    pub fn finish(mut self, code: Code, is_truncated: bool) -> Vec<u8> {
         self.bytes[3] |= code as u8;
-        if is_cut {
+        if is_truncated {
             self.bytes[2] |= (TRUNCATED >> 8) as u8;
         }
         if code == Code::Refused || code == Code::Failed {
             self.bytes[2] &= !((AUTHORITATIVE >> 8) as u8);
         }
+
+        // Append the OPT record of EDNS.
         if self.has_size {
             self.bytes.push(0);
             self.bytes.extend_from_slice(&OPT.to_be_bytes());
@@ -261,15 +272,17 @@ impl Answer {
             self.bytes.extend_from_slice(&[0; 6]);
             self.counts[Section::Additional as usize] += 1;
         }
-        for (number, count) in self.counts.iter().enumerate() {
-            let at = 6 + 2 * number;
-            self.bytes[at..at + 2].copy_from_slice(&count.to_be_bytes());
+
+        // Fill in the record counts of the header.
+        for (section, count) in self.counts.iter().enumerate() {
+            let offset = 6 + 2 * section;
+            self.bytes[offset..offset + 2].copy_from_slice(&count.to_be_bytes());
         }
         self.bytes
     }
 }
 
-/// Returns a name as records contain it, or `None` if it is none.
+/// Encodes a domain name. Returns `None` if it is invalid.
 pub fn name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in labels {
@@ -277,6 +290,7 @@ pub fn name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
         bytes.push(length);
         bytes.extend_from_slice(label.as_bytes());
     }
+
     bytes.push(0);
     (bytes.len() <= NAME_BYTES_MAX).then_some(bytes)
 }
@@ -290,6 +304,7 @@ pub fn texts<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
             bytes.extend_from_slice(text.as_bytes());
         }
     }
+
     // A record has at least one text.
     if bytes.is_empty() { vec![0] } else { bytes }
 }
@@ -300,14 +315,15 @@ mod tests {
 
     use proptest::prelude::*;
     use simple_dns::rdata::{OPT, RData};
-    use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question as Asked, RCODE, TYPE};
+    use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question as LibraryQuestion, RCODE, TYPE};
 
     use super::*;
 
     fn asked(name: &str, udp_bytes: Option<u16>) -> Vec<u8> {
         let mut packet = Packet::new_query(7);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);
-        let question = Asked::new(Name::new(name).unwrap(), QTYPE::TYPE(TYPE::A), CLASS::IN.into(), false);
+        let question =
+            LibraryQuestion::new(Name::new(name).unwrap(), QTYPE::TYPE(TYPE::A), CLASS::IN.into(), false);
         packet.questions.push(question);
         *packet.opt_mut() =
             udp_bytes.map(|udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
@@ -315,30 +331,32 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_repeats_the_question_and_stays_within_its_size() {
-        for (udp_bytes, records, is_cut) in
+    fn response_echoes_question_and_respects_size_limit() {
+        for (udp_bytes, records, is_truncated) in
             [(None, 29, true), (Some(100), 29, true), (Some(4_096), 40, false)]
         {
-            let question = read(&asked("WeB.service.tenure", udp_bytes)).unwrap();
-            assert_eq!(question.labels, ["web", "service", "tenure"]);
-            let mut answer = Answer::over_udp(&question);
+            let query = read(&asked("WeB.service.tenure", udp_bytes)).unwrap();
+            assert_eq!(query.labels, ["web", "service", "tenure"]);
+
+            let mut response = Answer::over_udp(&query);
             let written =
-                (0..40).map_while(|_| answer.push(Section::Answers, Owner::Question, A, 5, &[10, 0, 0, 1]));
+                (0..40).map_while(|_| response.push(Section::Answers, Owner::Question, A, 5, &[10, 0, 0, 1]));
             assert_eq!(written.count(), records);
-            let bytes = answer.finish(Code::Done, is_cut);
-            let told = Packet::parse(&bytes).unwrap();
-            assert_eq!((told.id(), told.rcode(), told.answers.len()), (7, RCODE::NoError, records));
-            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), is_cut);
-            assert!(told.has_flags(PacketFlag::RESPONSE | PacketFlag::RECURSION_DESIRED));
-            assert_eq!(told.questions[0].qname.to_string(), "WeB.service.tenure");
-            assert_eq!(told.answers[0].name.to_string(), "WeB.service.tenure");
-            assert!(matches!(&told.answers[0].rdata, RData::A(a) if a.address == 0x0a00_0001));
-            assert_eq!(told.opt().is_some(), udp_bytes.is_some());
+
+            let bytes = response.finish(Code::Done, is_truncated);
+            let decoded = Packet::parse(&bytes).unwrap();
+            assert_eq!((decoded.id(), decoded.rcode(), decoded.answers.len()), (7, RCODE::NoError, records));
+            assert_eq!(decoded.has_flags(PacketFlag::TRUNCATION), is_truncated);
+            assert!(decoded.has_flags(PacketFlag::RESPONSE | PacketFlag::RECURSION_DESIRED));
+            assert_eq!(decoded.questions[0].qname.to_string(), "WeB.service.tenure");
+            assert_eq!(decoded.answers[0].name.to_string(), "WeB.service.tenure");
+            assert!(matches!(&decoded.answers[0].rdata, RData::A(a) if a.address == 0x0a00_0001));
+            assert_eq!(decoded.opt().is_some(), udp_bytes.is_some());
         }
     }
 
     #[test]
-    fn names_have_limits() {
+    fn name_and_text_lengths_are_limited() {
         let long = "a".repeat(63);
         assert!(name([long.as_str(), "tenure"]).is_some());
         assert!(name([format!("{long}a").as_str()]).is_none() && name([""]).is_none());
@@ -348,15 +366,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_packet_does_harm(mut packet in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..40) {
+        fn arbitrary_packets_do_not_panic(mut packet in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..40) {
             let _ = read(&packet);
-            // The same behind the start of a real question.
-            let real = asked("web.service.tenure", Some(1_232));
-            packet.splice(..0, real[..start.min(real.len())].iter().copied());
-            if let Ok(question) = read(&packet) {
-                let mut answer = Answer::over_udp(&question);
-                answer.push(Section::Answers, Owner::Question, A, 5, &[10, 0, 0, 1]);
-                prop_assert!(answer.finish(Code::Done, false).len() <= UDP_BYTES_MAX);
+
+            // Repeat with the prefix of a valid query.
+            let valid = asked("web.service.tenure", Some(1_232));
+            packet.splice(..0, valid[..start.min(valid.len())].iter().copied());
+            if let Ok(query) = read(&packet) {
+                let mut response = Answer::over_udp(&query);
+                response.push(Section::Answers, Owner::Question, A, 5, &[10, 0, 0, 1]);
+                prop_assert!(response.finish(Code::Done, false).len() <= UDP_BYTES_MAX);
             }
         }
     }

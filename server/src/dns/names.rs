@@ -1,10 +1,10 @@
-//! Reads what a name asks for. The names are Consul's, below a domain that the operator chooses:
+//! Parses query names. The names are Consul's, below a domain that the operator chooses:
 //!
 //! | name                       | meaning                                                          |
 //! |----------------------------|------------------------------------------------------------------|
-//! | `web.service.DOMAIN`       | the instances of the service `web` that get work                 |
+//! | `web.service.DOMAIN`       | the instances of the service `web` that receive traffic          |
 //! | `TAG.web.service.DOMAIN`   | those with this label, version or zone                           |
-//! | `_web._TAG.service.DOMAIN` | the same for SRV questions; an endpoint's name or protocol too   |
+//! | `_web._TAG.service.DOMAIN` | the same for SRV queries; an endpoint's name or protocol too     |
 //! | `main.db.leader.DOMAIN`    | the leader of the election `db/main`                             |
 //! | `0a000007.addr.DOMAIN`     | an address, as the target of SRV records                         |
 //! | `ns.DOMAIN`                | the members                                                      |
@@ -35,7 +35,7 @@ pub struct Selection {
     pub endpoint: Option<String>,
 }
 
-/// Returns what a name asks for, or `None` if it is not in the domain. Both are in lower case.
+/// Parses a name. Returns `None` if it is not in the domain. Both are in lower case.
 pub fn wanted(labels: &[String], domain: &[String]) -> Option<Wanted> {
     let labels: Vec<&str> = labels.strip_suffix(domain)?.iter().map(String::as_str).collect();
     Some(match &labels[..] {
@@ -57,20 +57,20 @@ pub fn wanted(labels: &[String], domain: &[String]) -> Option<Wanted> {
 /// Returns the services that a name may mean: one with `.` or `/` in its name, or a tag before the
 /// name.
 fn selections(labels: &[&str]) -> Vec<Selection> {
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     for (tag, name) in [(None, labels), (Some(labels[0]), &labels[1..])] {
         let tag = tag.map(str::to_owned);
         if !name.is_empty() {
-            found.push(Selection { service: name.join("."), tag: tag.clone(), endpoint: None });
+            candidates.push(Selection { service: name.join("."), tag: tag.clone(), endpoint: None });
         }
         if name.len() > 1 {
-            found.push(Selection { service: reversed(name), tag, endpoint: None });
+            candidates.push(Selection { service: reversed(name), tag, endpoint: None });
         }
     }
-    found
+    candidates
 }
 
-/// Returns the name that has `/` where the DNS has `.`, with the greatest part first.
+/// Joins labels with `/`, the most significant first.
 fn reversed(labels: &[&str]) -> String {
     labels.iter().rev().copied().collect::<Vec<_>>().join("/")
 }
@@ -100,22 +100,23 @@ mod tests {
     fn ask(name: &str) -> Option<Wanted> {
         let labels =
             |name: &str| name.split('.').filter(|label| !label.is_empty()).map(str::to_owned).collect();
-        let (name, domain): (Vec<String>, Vec<String>) = (labels(name), labels("tenure"));
+        let name: Vec<String> = labels(name);
+        let domain: Vec<String> = labels("tenure");
         wanted(&name, &domain)
     }
 
     fn services(name: &str) -> Vec<String> {
-        let Some(Wanted::Service(found)) = ask(name) else { panic!("{name} is no service") };
-        let text = |one: &Selection| {
-            [Some(one.service.as_str()), one.tag.as_deref(), one.endpoint.as_deref()]
+        let Some(Wanted::Service(candidates)) = ask(name) else { panic!("{name} is not a service name") };
+        let text = |selection: &Selection| {
+            [Some(selection.service.as_str()), selection.tag.as_deref(), selection.endpoint.as_deref()]
                 .map(Option::unwrap_or_default)
                 .join("|")
         };
-        found.iter().map(text).collect()
+        candidates.iter().map(text).collect()
     }
 
     #[test]
-    fn names_are_consuls() {
+    fn names_follow_consul_conventions() {
         assert_eq!(services("web.service.tenure"), ["web||"]);
         assert_eq!(services("canary.web.service.tenure"), ["canary.web||", "web/canary||", "web|canary|"]);
         assert_eq!(services("_web._metrics.service.tenure"), ["web||metrics"]);
@@ -123,18 +124,20 @@ mod tests {
         assert_eq!(ask("main.db.leader.tenure"), Some(Wanted::Leader("db/main".to_owned())));
         assert_eq!(ask("tenure"), Some(Wanted::Domain));
         assert_eq!(ask("ns.tenure"), Some(Wanted::Members));
+
         for unknown in
             ["web.tenure", "service.tenure", "leader.tenure", "zz.addr.tenure", "0a0000zz.addr.tenure"]
         {
             assert_eq!(ask(unknown), Some(Wanted::Nothing), "{unknown}");
         }
+
         for foreign in ["", "example.com", "tenure.com", "xtenure"] {
             assert_eq!(ask(foreign), None, "{foreign}");
         }
     }
 
     #[test]
-    fn addresses_have_names() {
+    fn address_labels_round_trip() {
         for address in ["10.0.0.7", "::1", "2001:db8::7"] {
             let address: IpAddr = address.parse().unwrap();
             assert_eq!(ask(&format!("{}.addr.tenure", digits(address))), Some(Wanted::Address(address)));

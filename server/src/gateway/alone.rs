@@ -53,6 +53,7 @@ impl Service<Request<Body>> for PagesAlone {
             // The body is not `Sync`. If this future borrowed the whole request, it would not be
             // `Send`.
             let (head, _) = request.into_parts();
+
             // The contents of the registry are not served at this address.
             if head.uri.path() == prometheus::PATH {
                 return Ok(plain(StatusCode::NOT_FOUND, "404 page not found\n"));

@@ -1,7 +1,5 @@
-//! Carries out one call: converts an HTTP request to the gRPC request that it maps to, and the
+//! Executes one call: converts an HTTP request to the gRPC request that it maps to, and the
 //! response back.
-
-use std::convert::Infallible;
 
 use bytes::{Buf, Bytes};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -43,6 +41,7 @@ pub async fn call<S: GrpcRoutes>(
         let messages = StreamBody::new(Box::pin(requests(route, body, body_bytes_max, strict)));
         return forward(route, service, &head, Body::new(Paced::new(messages))).await;
     }
+
     let message = match one(route, body, body_bytes_max).await {
         Ok(message) => message,
         Err(status) => return refused(&status),
@@ -50,6 +49,7 @@ pub async fn call<S: GrpcRoutes>(
     if strict && !message.unknown.is_empty() {
         return refused(&unknown::refusal(&message.unknown));
     }
+
     let body = Body::new(Full::from(frame(&message.bytes)));
     let mut response = forward(route, service, &head, body).await;
     if let Some(names) = unknown::named(&message.unknown) {
@@ -66,33 +66,32 @@ async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, message
     {
         return if route.answers_many { ended(&status) } else { refused(&status) };
     }
+
     convert(route, response.into_body()).await
 }
 
 pub async fn ask<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Response<Body> {
     // `Service` requires `poll_ready` on each clone before a call, although the routes are always
     // ready.
-    let ready = std::future::poll_fn(|task| service.poll_ready(task)).await;
-    let answered = match ready {
-        Ok(()) => service.call(request).await,
-        Err(never) => match never {},
-    };
-    answered.unwrap_or_else(|never: Infallible| match never {})
+    let Ok(()) = std::future::poll_fn(|context| service.poll_ready(context)).await;
+    let Ok(response) = service.call(request).await;
+    response
 }
 
 /// Builds the gRPC request for an HTTP request. The caller stays the same: its headers and its
 /// connection, with the certificate, belong to the new request too.
-pub fn grpc_request(method: &str, given: &Parts, messages: Body) -> Request<Body> {
+pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body> {
     let mut request = Request::new(messages);
     *request.method_mut() = Method::POST;
-    *request.uri_mut() = Uri::try_from(method).expect("names of services and methods are plain");
-    if let Some(origin) = given.extensions.get::<RequestOrigin>() {
+    *request.uri_mut() = Uri::try_from(method).expect("method paths are valid URIs");
+    if let Some(origin) = head.extensions.get::<RequestOrigin>() {
         request.extensions_mut().insert(origin.clone());
     }
+
     let headers = request.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
-    for (name, value) in &given.headers {
+    for (name, value) in &head.headers {
         if PASSED_ON.contains(name) {
             headers.append(name.clone(), value.clone());
         } else if let Some(rest) = name.as_str().strip_prefix(METADATA_PREFIX)
@@ -101,6 +100,7 @@ pub fn grpc_request(method: &str, given: &Parts, messages: Body) -> Request<Body
             headers.append(name, value.clone());
         }
     }
+
     request
 }
 
@@ -108,14 +108,15 @@ pub fn grpc_request(method: &str, given: &Parts, messages: Body) -> Request<Body
 async fn one(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Status> {
     let body = Limited::new(body, bytes_max).collect().await.map_err(|error| {
         Status::invalid_argument(format!(
-            "the request cannot be read, or is larger than the server reads: {error}"
+            "the request body is unreadable or exceeds the limit of {bytes_max} bytes: {error}"
         ))
     })?;
 
     let mut body = body.aggregate();
     let length = body.remaining();
-    let kind = route.input.clone();
-    let mut read = move || json::read(&body.copy_to_bytes(length), &kind).map_err(Status::invalid_argument);
+    let descriptor = route.input.clone();
+    let mut read =
+        move || json::read(&body.copy_to_bytes(length), &descriptor).map_err(Status::invalid_argument);
     if length <= INLINE_BYTES_MAX {
         return read();
     }
@@ -123,11 +124,11 @@ async fn one(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Sta
 }
 
 /// Parses one request of a stream. It may renew many sessions, so it does not queue with bulk work.
-async fn read_streamed(object: Bytes, kind: MessageDescriptor) -> Result<Decoded, String> {
+async fn read_streamed(object: Bytes, descriptor: MessageDescriptor) -> Result<Decoded, String> {
     if object.len() <= INLINE_BYTES_MAX {
-        return json::read(&object, &kind);
+        return json::read(&object, &descriptor);
     }
-    simulation::blocking(move || json::read(&object, &kind)).await.map_err(|error| error.to_string())?
+    simulation::blocking(move || json::read(&object, &descriptor)).await.map_err(|error| error.to_string())?
 }
 
 type Frame = http_body::Frame<Bytes>;
@@ -141,16 +142,16 @@ fn requests(
     bytes_max: usize,
     strict: bool,
 ) -> impl Stream<Item = Result<Frame, Status>> + Send + use<> {
-    let kind = route.input.clone();
-    let begun = Some((BodyStream::new(body), Splitter::new(bytes_max)));
-    stream::unfold(begun, move |state| {
-        let kind = kind.clone();
+    let descriptor = route.input.clone();
+    let initial = Some((BodyStream::new(body), Splitter::new(bytes_max)));
+    stream::unfold(initial, move |state| {
+        let descriptor = descriptor.clone();
         async move {
             let (mut body, mut splitter) = state?;
             loop {
                 match splitter.next() {
                     Ok(Some(object)) => {
-                        return Some(match read_streamed(object, kind).await {
+                        return Some(match read_streamed(object, descriptor).await {
                             Ok(message) if strict && !message.unknown.is_empty() => {
                                 (Err(unknown::refusal(&message.unknown)), None)
                             }
@@ -163,16 +164,18 @@ fn requests(
                         return Some((Err(Status::invalid_argument(malformed.to_string())), None));
                     }
                 }
+
+                // The next object is incomplete, so read more of the body.
                 match body.next().await {
-                    Some(Ok(piece)) => {
-                        if let Some(piece) = piece.data_ref() {
-                            splitter.push(piece);
+                    Some(Ok(chunk)) => {
+                        if let Some(chunk) = chunk.data_ref() {
+                            splitter.push(chunk);
                         }
                     }
                     Some(Err(status)) => return Some((Err(status), None)),
                     None => {
-                        let end = splitter.end().err()?;
-                        return Some((Err(Status::invalid_argument(end.to_string())), None));
+                        let error = splitter.end().err()?;
+                        return Some((Err(Status::invalid_argument(error.to_string())), None));
                     }
                 }
             }
@@ -185,15 +188,16 @@ fn requests(
 /// # Errors
 /// The call failed.
 pub async fn message(response: Response<Body>) -> Result<Bytes, Status> {
-    let failed = |headers: &HeaderMap| Status::from_header_map(headers).filter(|it| it.code() != Code::Ok);
-    if let Some(status) = failed(response.headers()) {
+    let error_status =
+        |headers: &HeaderMap| Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
+    if let Some(status) = error_status(response.headers()) {
         return Err(status);
     }
 
     let mut body = response.into_body();
     let mut messages = Unframer::default();
     while let Some(frame) = body.frame().await.transpose()? {
-        if let Some(status) = frame.trailers_ref().and_then(failed) {
+        if let Some(status) = frame.trailers_ref().and_then(error_status) {
             return Err(status);
         }
         messages.push(&frame.into_data().unwrap_or_default());

@@ -1,7 +1,7 @@
-//! Serves the web console below `/ui/`. Its files are part of the program. In a browser they call the
+//! Serves the web console below `/ui/`. Its files are in the binary. In a browser they call the
 //! same API as every other client, at the member that served them and, if that fails, at the others.
 //!
-//! | path           | answer                                                                     |
+//! | path           | response                                                                    |
 //! |----------------|----------------------------------------------------------------------------|
 //! | `/ui/`         | the console                                                                |
 //! | `/ui/settings` | whether it may change anything, and the members' addresses                 |
@@ -66,11 +66,12 @@ const FILES: &[(&str, &[u8])] = files![
 static TAG: LazyLock<HeaderValue> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     FILES.hash(&mut hasher);
-    HeaderValue::try_from(format!("\"{:016x}\"", hasher.finish())).expect("digits and quotes are plain")
+    HeaderValue::try_from(format!("\"{:016x}\"", hasher.finish()))
+        .expect("a quoted hex number is a valid header value")
 });
 
-/// Returns whether a browser has opened the port's address without a path. Other programs get the
-/// same answer as from etcd.
+/// Returns whether a browser has opened the port's address without a path. Other clients get the
+/// same response as from etcd.
 pub fn is_visit(request: &Request<Body>) -> bool {
     let accepts = request.headers().get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_browser = accepts.starts_with(b"text/html");
@@ -89,7 +90,7 @@ pub async fn answer(shared: &Shared, request: Request<Body>) -> Response<Body> {
     match (name, &head.method) {
         ("decode", &Method::POST) => match decode(shared, body).await {
             Ok(records) => typed(StatusCode::OK, "application/json", records),
-            Err(why) => plain(StatusCode::BAD_REQUEST, format!("{why}\n")),
+            Err(error) => plain(StatusCode::BAD_REQUEST, format!("{error}\n")),
         },
         (_, &Method::GET | &Method::HEAD) => match name {
             "settings" => typed(StatusCode::OK, "application/json", settings(shared).to_string()),
@@ -108,16 +109,21 @@ async fn decode(shared: &Shared, body: Body) -> Result<String, String> {
     records.await.map_err(|error| error.to_string())?
 }
 
-fn file(shared: &Shared, wanted: &str, asked: &HeaderMap) -> Response<Body> {
-    let Some((name, content)) = FILES.iter().find(|(name, _)| *name == wanted) else {
+fn file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Response<Body> {
+    let Some((name, content)) = FILES.iter().find(|(name, _)| *name == path) else {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     };
-    let is_known = asked.get(IF_NONE_MATCH) == Some(&*TAG);
-    let mut response =
-        Response::new(if is_known { Body::empty() } else { Body::new(http_body_util::Full::from(*content)) });
-    if is_known {
+
+    let is_cached = request_headers.get(IF_NONE_MATCH) == Some(&*TAG);
+    let mut response = Response::new(if is_cached {
+        Body::empty()
+    } else {
+        Body::new(http_body_util::Full::from(*content))
+    });
+    if is_cached {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     }
+
     let content_type = match name.rsplit_once('.') {
         Some((_, "html")) => "text/html; charset=utf-8",
         Some((_, "css")) => "text/css; charset=utf-8",
@@ -142,7 +148,7 @@ fn policy(members: &[String]) -> HeaderValue {
          form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
         members.join(" ")
     );
-    HeaderValue::try_from(text).expect("origins are written in plain letters")
+    HeaderValue::try_from(text).expect("origins are ASCII")
 }
 
 /// Returns the origins of all members' addresses for clients.
@@ -158,16 +164,17 @@ fn origin(url: &str) -> Option<String> {
 
 /// Returns whether a page belongs to the console of another member of this cluster, which may go on
 /// here when its own member has failed. `host` is the host that the request is addressed to.
-pub fn is_of_member(shared: &Shared, page: &str, host: &str) -> bool {
+pub fn is_of_member(shared: &Shared, page_origin: &str, host: &str) -> bool {
     if !shared.has_console() || !shared.http.is_known(host) {
         return false;
     }
+
     // `localhost` is another machine for each browser, so such a page is trusted only there.
     let is_local =
         |host: &str| host.starts_with("localhost") || host.starts_with("127.") || host.starts_with("[::1]");
-    let page = page.to_ascii_lowercase();
-    let page_host = page.split_once("://").map_or("", |(_, host)| host);
-    (!is_local(page_host) || is_local(host)) && members(shared).contains(&page)
+    let page_origin = page_origin.to_ascii_lowercase();
+    let page_host = page_origin.split_once("://").map_or("", |(_, host)| host);
+    (!is_local(page_host) || is_local(host)) && members(shared).contains(&page_origin)
 }
 
 fn settings(shared: &Shared) -> Value {
@@ -176,37 +183,38 @@ fn settings(shared: &Shared) -> Value {
         None if shared.pages.asks_for_logins() => (true, ""),
         None => (
             false,
-            "This console only shows, because the cluster asks for no logins. Start the members with --console=full to act here as well.",
+            "This console is read-only because authentication is disabled. Start the members with --console=full to allow changes.",
         ),
-        Some(Console::Read | Console::Off) => (false, "This console only shows, as --console=read asks."),
+        Some(Console::Read | Console::Off) => (false, "This console is read-only because of --console=read."),
     };
     json!({ "actions": actions, "hint": hint, "members": members(shared) })
 }
 
 /// Returns the values of `{"records": [{"key": ..., "value": ...}]}` as JSON, each with its type.
-/// Values of clients' own keys are left out. The caller has them already, so nobody's permission is
-/// needed.
+/// Values of clients' own keys are omitted. The caller supplies the data, so needs no permission.
 fn decoded(body: &[u8], routes: &Routes) -> Result<Value, String> {
     let body: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
-    let records = body["records"].as_array().ok_or("records is missing")?;
-    let bytes = |text: &Value| {
+    let records = body["records"].as_array().ok_or("the records field is missing")?;
+    let decode_base64 = |text: &Value| {
         STANDARD.decode(text.as_str().unwrap_or_default()).map_err(|error| format!("{text}: {error}"))
     };
-    let mut all = Vec::with_capacity(records.len());
+
+    let mut results = Vec::with_capacity(records.len());
     for record in records {
-        let key = bytes(&record["key"])?;
-        let value = bytes(&record["value"])?;
-        let kind = stored::type_of(&key).and_then(|name| Some((name, routes.message(name)?)));
-        all.push(match kind {
-            Some((name, kind)) => {
-                let text = json::write(&value, &kind)?;
+        let key = decode_base64(&record["key"])?;
+        let value = decode_base64(&record["value"])?;
+        let descriptor = stored::type_of(&key).and_then(|name| Some((name, routes.message(name)?)));
+        results.push(match descriptor {
+            Some((name, descriptor)) => {
+                let text = json::write(&value, &descriptor)?;
                 let value: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
                 json!({ "type": name, "value": value })
             }
             None => json!({}),
         });
     }
-    Ok(json!({ "records": all }))
+
+    Ok(json!({ "records": results }))
 }
 
 #[cfg(test)]
@@ -222,24 +230,26 @@ mod tests {
     fn every_file_is_served() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let mut found: Vec<String> = Vec::new();
-        for sub in ["", "lib", "pages"] {
-            for entry in fs::read_dir(folder.join(sub)).unwrap() {
+        for subfolder in ["", "lib", "pages"] {
+            for entry in fs::read_dir(folder.join(subfolder)).unwrap() {
                 let path = entry.unwrap().path();
                 if path.is_file() {
                     found.push(path.strip_prefix(&folder).unwrap().to_str().unwrap().to_owned());
                 }
             }
         }
+
         found.retain(|name| !name.ends_with(".json"));
         found.sort();
         assert_eq!(found, FILES.iter().map(|(name, _)| (*name).to_owned()).collect::<Vec<_>>());
     }
 
     #[test]
-    fn members_are_named_as_browsers_name_them() {
+    fn member_origins_use_browser_serialization() {
         assert_eq!(origin("HTTP://Node-1:80/").unwrap(), "http://node-1");
         assert_eq!(origin("https://[::1]:2379").unwrap(), "https://[::1]:2379");
         assert_eq!(origin("unix:///run/tenure.sock"), None);
+
         let policy = policy(&["http://a:1".to_owned(), "http://b:1".to_owned()]);
         assert!(policy.to_str().unwrap().contains("connect-src 'self' http://a:1 http://b:1;"));
     }

@@ -19,8 +19,8 @@ pub fn frame(message: &[u8]) -> Bytes {
 pub struct Unframer(BytesMut);
 
 impl Unframer {
-    pub fn push(&mut self, piece: &[u8]) {
-        self.0.extend_from_slice(piece);
+    pub fn push(&mut self, chunk: &[u8]) {
+        self.0.extend_from_slice(chunk);
     }
 
     /// Returns the next message, or `None` if more bytes are needed.
@@ -29,6 +29,7 @@ impl Unframer {
         if self.0.len() - HEAD < length {
             return None;
         }
+
         self.0.advance(HEAD);
         Some(self.0.split_to(length).freeze())
     }
@@ -39,14 +40,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_survive() {
+    fn framing_round_trips_byte_by_byte() {
         let mut unframer = Unframer::default();
         let bytes = [frame(b"one"), frame(b""), frame(b"three")].concat();
+
         let mut found = Vec::new();
         for byte in bytes {
             unframer.push(&[byte]);
             found.extend(unframer.next());
         }
+
         assert_eq!(found, [&b"one"[..], b"", b"three"]);
         assert_eq!(unframer.next(), None);
     }

@@ -24,51 +24,58 @@ pub struct Decoded {
 /// # Errors
 /// Fails if the text is not JSON or does not match the message type. The error is one line that
 /// names the position.
-pub fn read(json: &[u8], kind: &MessageDescriptor) -> Result<Decoded, String> {
+pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, String> {
     if json.iter().all(u8::is_ascii_whitespace) {
         return Ok(Decoded::default());
     }
+
     let mut unknown = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let message = DynamicMessage::deserialize(kind.clone(), &mut reader)
+    let message = DynamicMessage::deserialize(descriptor.clone(), &mut reader)
         .and_then(|message| reader.end().map(|()| message))
         .or_else(|_| {
             // The library can ignore unknown fields only together with unknown enum names, which
             // must be refused.
             let mut value = serde_json::from_slice(json)?;
-            simplify(&mut value, kind, &mut unknown);
-            DynamicMessage::deserialize(kind.clone(), value)
+            simplify(&mut value, descriptor, &mut unknown);
+            DynamicMessage::deserialize(descriptor.clone(), value)
         })
         .map_err(|error| error.to_string())?;
+
     Ok(Decoded { bytes: message.encode_to_vec(), unknown })
 }
 
 /// Removes what the library refuses and etcd accepts, in this message and nested ones: unknown
 /// fields, and line ends in base64, which `base64` and PEM tools insert after 76 or 64 characters.
-fn simplify(value: &mut Value, kind: &MessageDescriptor, unknown: &mut Vec<UnknownField>) {
+fn simplify(value: &mut Value, descriptor: &MessageDescriptor, unknown: &mut Vec<UnknownField>) {
     // These types have JSON formats of their own.
-    if kind.package_name() == "google.protobuf" {
+    if descriptor.package_name() == "google.protobuf" {
         return;
     }
     let Value::Object(fields) = value else { return };
-    let known = |name: &str| kind.get_field_by_json_name(name).or_else(|| kind.get_field_by_name(name));
+
+    let find_field =
+        |name: &str| descriptor.get_field_by_json_name(name).or_else(|| descriptor.get_field_by_name(name));
     fields.retain(|name, _| {
-        let is_known = known(name).is_some();
+        let is_known = find_field(name).is_some();
         if !is_known {
-            unknown.push(UnknownField::new(name, kind));
+            unknown.push(UnknownField::new(name, descriptor));
         }
         is_known
     });
+
     for (name, value) in fields {
-        let Some(field) = known(name).filter(|field| !field.is_map()) else { continue };
+        let Some(field) = find_field(name).filter(|field| !field.is_map()) else { continue };
         let values = match value {
             Value::Array(values) => values.as_mut_slice(),
-            one => std::slice::from_mut(one),
+            single => std::slice::from_mut(single),
         };
         for value in values {
             match (field.kind(), value) {
-                (Kind::Message(kind), value) => simplify(value, &kind, unknown),
-                (Kind::Bytes, Value::String(text)) => text.retain(|letter| !matches!(letter, '\r' | '\n')),
+                (Kind::Message(descriptor), value) => simplify(value, &descriptor, unknown),
+                (Kind::Bytes, Value::String(text)) => {
+                    text.retain(|character| !matches!(character, '\r' | '\n'))
+                }
                 _ => {}
             }
         }
@@ -79,12 +86,13 @@ fn simplify(value: &mut Value, kind: &MessageDescriptor, unknown: &mut Vec<Unkno
 ///
 /// # Errors
 /// Fails if the bytes are not a message of this type, which only a bug in this server can cause.
-pub fn write(bytes: &[u8], kind: &MessageDescriptor) -> Result<String, String> {
-    let message = DynamicMessage::decode(kind.clone(), bytes).map_err(|error| error.to_string())?;
+pub fn write(bytes: &[u8], descriptor: &MessageDescriptor) -> Result<String, String> {
+    let message = DynamicMessage::decode(descriptor.clone(), bytes).map_err(|error| error.to_string())?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(true)
         .skip_default_fields(true);
+
     let mut text = Vec::new();
     let mut writer = serde_json::Serializer::new(&mut text);
     message.serialize_with_options(&mut writer, &options).map_err(|error| error.to_string())?;
@@ -109,8 +117,8 @@ mod tests {
     }
 
     #[test]
-    fn etcds_conventions() {
-        for (name, given, told) in [
+    fn json_follows_etcd_conventions() {
+        for (name, input, expected) in [
             (
                 "PutRequest",
                 r#"{"key":"Zm9v","value":"","prevKv":true,"lease":77}"#,
@@ -145,12 +153,12 @@ mod tests {
                 r#"{"success":[{"request_put":{"key":"YWE="}}]}"#,
             ),
         ] {
-            assert_eq!(round(name, given).unwrap(), told, "{given}");
+            assert_eq!(round(name, input).unwrap(), expected, "{input}");
         }
     }
 
     #[test]
-    fn nonsense_is_refused_and_never_more() {
+    fn invalid_json_is_rejected_without_panic() {
         for json in [
             "x",
             "[]",
@@ -163,6 +171,7 @@ mod tests {
         ] {
             read(json.as_bytes(), &kind("RangeRequest")).unwrap_err();
         }
+
         let deep = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(5_000), "}".repeat(5_000));
         read(deep.as_bytes(), &kind("TxnRequest")).unwrap_err();
     }

@@ -82,39 +82,41 @@ pub async fn answer<S: GrpcRoutes>(
     value_bytes_max: usize,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let question = match Question::of(&head) {
-        Ok(question) => question,
+    let key_request = match Question::of(&head) {
+        Ok(key_request) => key_request,
         Err(text) => return plain(StatusCode::BAD_REQUEST, text),
     };
-    let call = Calls { service, head: &head };
-    let answered = match head.method {
-        Method::GET | Method::HEAD => call.read(&question, budget).await,
+
+    let client = Calls { service, head: &head };
+    let result = match head.method {
+        Method::GET | Method::HEAD => client.read(&key_request, budget).await,
         Method::PUT => match value(&head, body, value_bytes_max).await {
-            Ok(value) => call.write(&question, value).await,
+            Ok(value) => client.write(&key_request, value).await,
             Err((status, text)) => return plain(status, text),
         },
-        Method::DELETE => call.delete(&question).await,
+        Method::DELETE => client.delete(&key_request).await,
         _ => {
             let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "use GET, PUT or DELETE\n");
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, PUT, DELETE"));
             return response;
         }
     };
-    answered.unwrap_or_else(|status| refused(&status))
+    result.unwrap_or_else(|status| refused(&status))
 }
 
 /// Reads the value to write. One that is too large is read as well and dropped, because many clients
 /// look at the response only when they have sent everything. Those that send `Expect` wait for it.
 async fn value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, (StatusCode, String)> {
     let too_large = || {
-        let text =
-            format!("the value is larger than {bytes_max} bytes, which follows from --max-request-bytes\n");
+        let text = format!("the value is larger than {bytes_max} bytes; see --max-request-bytes\n");
         (StatusCode::PAYLOAD_TOO_LARGE, text)
     };
+
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if announced > bytes_max && head.headers.contains_key(EXPECT) {
         return Err(too_large());
     }
+
     let mut value = BytesMut::new();
     let mut length = 0;
     while let Some(frame) = body.frame().await {
@@ -128,35 +130,39 @@ async fn value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, 
             break;
         }
     }
+
     if length > bytes_max { Err(too_large()) } else { Ok(value.freeze()) }
 }
 
 impl Question {
     fn of(head: &Parts) -> Result<Question, String> {
         let key = head.uri.path().strip_prefix(PATH).unwrap_or_default();
-        let mut question = Question { key: percent_decode_str(key).collect(), ..Question::default() };
-        if question.key.is_empty() {
-            return Err(format!("name a key: {PATH}KEY\n"));
+        let mut request = Question { key: percent_decode_str(key).collect(), ..Question::default() };
+        if request.key.is_empty() {
+            return Err(format!("missing key; use {PATH}KEY\n"));
         }
-        let writes = head.method == Method::PUT;
+
+        let is_put = head.method == Method::PUT;
         for (name, value) in url::form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()) {
-            let time = || tenure_units::duration(&value).map_err(|why| format!("{name}={value}: {why}\n"));
+            let duration =
+                || tenure_units::duration(&value).map_err(|error| format!("{name}={value}: {error}\n"));
             match &*name {
-                "ttl" if writes => question.ttl = Some(time()?),
-                "wait" if !writes => question.wait = Some(time()?),
+                "ttl" if is_put => request.ttl = Some(duration()?),
+                "wait" if !is_put => request.wait = Some(duration()?),
                 _ => {
                     return Err(format!(
-                        "{name}={value} is not understood: PUT takes ttl=30s, and GET takes wait=30s\n"
+                        "unsupported parameter {name}={value}; PUT accepts ttl=30s, and GET accepts wait=30s\n"
                     ));
                 }
             }
         }
-        if question.wait.is_some_and(|wait| wait > WAIT_MAX) {
-            return Err(format!("wait is at most {} s\n", WAIT_MAX.as_secs()));
+        if request.wait.is_some_and(|wait| wait > WAIT_MAX) {
+            return Err(format!("wait must be at most {} s\n", WAIT_MAX.as_secs()));
         }
-        question.if_match = tag(head, &IF_MATCH)?;
-        question.if_none_match = tag(head, &IF_NONE_MATCH)?;
-        Ok(question)
+
+        request.if_match = tag(head, &IF_MATCH)?;
+        request.if_none_match = tag(head, &IF_NONE_MATCH)?;
+        Ok(request)
     }
 
     /// Returns the conditions as those of a transaction.
@@ -168,22 +174,23 @@ impl Question {
             target_union: Some(union),
             ..Compare::default()
         };
-        let condition = |tag: Tag, is_wanted: bool| match (tag, is_wanted) {
+        let condition = |tag: Tag, must_match: bool| match (tag, must_match) {
             (Tag::Any, true) => {
                 compare(CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0))
             }
             (Tag::Any, false) => {
                 compare(CompareTarget::Version, CompareResult::Equal, TargetUnion::Version(0))
             }
-            (Tag::Revision(at), true) => {
-                compare(CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(at))
+            (Tag::Revision(revision), true) => {
+                compare(CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
             }
-            (Tag::Revision(at), false) => {
-                compare(CompareTarget::Mod, CompareResult::NotEqual, TargetUnion::ModRevision(at))
+            (Tag::Revision(revision), false) => {
+                compare(CompareTarget::Mod, CompareResult::NotEqual, TargetUnion::ModRevision(revision))
             }
         };
-        let wanted = self.if_match.map(|tag| condition(tag, true));
-        wanted.into_iter().chain(self.if_none_match.map(|tag| condition(tag, false))).collect()
+
+        let if_match = self.if_match.map(|tag| condition(tag, true));
+        if_match.into_iter().chain(self.if_none_match.map(|tag| condition(tag, false))).collect()
     }
 
     fn range(&self) -> RangeRequest {
@@ -192,19 +199,20 @@ impl Question {
 }
 
 fn tag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
-    let Some(told) = head.headers.get(name) else { return Ok(None) };
-    let text = told.to_str().unwrap_or_default().trim();
+    let Some(header) = head.headers.get(name) else { return Ok(None) };
+    let text = header.to_str().unwrap_or_default().trim();
     if text == "*" {
         return Ok(Some(Tag::Any));
     }
+
     let revision = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     match revision.and_then(|revision| revision.parse().ok()) {
         Some(revision) => Ok(Some(Tag::Revision(revision))),
-        None => Err(format!("{name}: {text:?} is no ETag of a key: send * or one such as \"17\"\n")),
+        None => Err(format!("{name}: invalid ETag {text:?}; send * or a quoted revision such as \"17\"\n")),
     }
 }
 
-/// gRPC calls in the name of the caller.
+/// gRPC calls on behalf of the caller.
 struct Calls<'a, S> {
     service: S,
     head: &'a Parts,
@@ -217,34 +225,36 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         A::decode(call::message(response).await?).map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn read(&self, question: &Question, budget: &Budget) -> Result<Response<Body>, Status> {
-        let mut found: RangeResponse = self.unary(RANGE, &question.range()).await?;
-        if let Some(wait) = question.wait
-            && !is_news(question, &found)
+    async fn read(&self, request: &Question, budget: &Budget) -> Result<Response<Body>, Status> {
+        let mut range: RangeResponse = self.unary(RANGE, &request.range()).await?;
+        if let Some(wait) = request.wait
+            && !is_news(request, &range)
         {
-            let next = found.header.as_ref().map_or(0, |header| header.revision) + 1;
+            let next = range.header.as_ref().map_or(0, |header| header.revision) + 1;
             // The caller has this value, so it is not kept during the wait.
-            found.kvs = found
+            range.kvs = range
                 .kvs
                 .iter()
                 .map(|kv| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() })
                 .collect();
 
-            // After the time is over, the first answer still holds.
-            if let Ok(changed) = tokio::time::timeout(wait, self.next_change(question, next)).await {
+            // After a timeout, the first response is still current.
+            if let Ok(changed) = tokio::time::timeout(wait, self.next_change(request, next)).await {
                 changed?;
-                found = self.unary(RANGE, &question.range()).await?;
+                range = self.unary(RANGE, &request.range()).await?;
             }
         }
-        let Some(record) = found.kvs.first() else { return Ok(missing()) };
-        if let Some(wanted) = question.if_match
-            && !is_named(wanted, record.mod_revision)
+
+        let Some(record) = range.kvs.first() else { return Ok(missing()) };
+        if let Some(expected) = request.if_match
+            && !is_named(expected, record.mod_revision)
         {
             return Ok(tagged(plain(StatusCode::PRECONDITION_FAILED, CHANGED), record.mod_revision));
         }
-        if !is_news(question, &found) {
+        if !is_news(request, &range) {
             return Ok(tagged(empty(StatusCode::NOT_MODIFIED), record.mod_revision));
         }
+
         let mut response = Response::new(api::charged_body(record.value.clone(), budget));
         let headers = response.headers_mut();
         headers.insert(CONTENT_LENGTH, record.value.len().into());
@@ -255,67 +265,75 @@ impl<S: GrpcRoutes> Calls<'_, S> {
     }
 
     /// Waits until the key is changed at this revision or later.
-    async fn next_change(&self, question: &Question, start_revision: i64) -> Result<(), Status> {
-        let key = question.key.clone().into();
+    async fn next_change(&self, request: &Question, start_revision: i64) -> Result<(), Status> {
+        let key = request.key.clone().into();
         let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let first = http_body::Frame::data(frame(&create.encode_to_vec()));
         // The request stays open, because its end would end the watch.
         let requests = stream::iter([Ok::<_, Status>(first)]).chain(stream::pending());
         let message = Body::new(StreamBody::new(Box::pin(requests)));
+
         let response = call::ask(self.service.clone(), call::grpc_request(WATCH, self.head, message)).await;
-        if let Some(status) = Status::from_header_map(response.headers()).filter(|it| it.code() != Code::Ok) {
+        if let Some(status) =
+            Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
+        {
             return Err(status);
         }
+
         let mut body = BodyStream::new(response.into_body());
         let mut messages = Unframer::default();
-        while let Some(piece) = body.next().await {
-            messages.push(piece?.data_ref().map_or(&[][..], |piece| piece));
+        while let Some(chunk) = body.next().await {
+            messages.push(chunk?.data_ref().map_or(&[][..], |chunk| chunk));
             while let Some(message) = messages.next() {
-                let told =
+                let update =
                     WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
-                if told.canceled {
-                    return Err(Status::unavailable(told.cancel_reason));
+                if update.canceled {
+                    return Err(Status::unavailable(update.cancel_reason));
                 }
-                if !told.events.is_empty() {
+                if !update.events.is_empty() {
                     return Ok(());
                 }
             }
         }
-        Err(Status::unavailable("the member is stopping; ask again"))
+        Err(Status::unavailable("the member is stopping; retry"))
     }
 
-    async fn write(&self, question: &Question, value: Bytes) -> Result<Response<Body>, Status> {
-        let lease = match question.ttl {
+    async fn write(&self, request: &Question, value: Bytes) -> Result<Response<Body>, Status> {
+        let lease = match request.ttl {
             Some(ttl) => {
-                // Whole seconds, and never less than was asked for.
+                // Round up to whole seconds.
                 let ttl = ttl.as_millis().div_ceil(1_000).try_into().unwrap_or(i64::MAX);
                 let grant = LeaseGrantRequest { ttl, ..LeaseGrantRequest::default() };
                 self.unary::<_, LeaseGrantResponse>(GRANT, &grant).await?.id
             }
             None => 0,
         };
-        let put = PutRequest { key: question.key.clone().into(), value, lease, ..PutRequest::default() };
-        let written = self.change(question, Operation::RequestPut(put)).await;
+
+        let put = PutRequest { key: request.key.clone().into(), value, lease, ..PutRequest::default() };
+        let written = self.change(request, Operation::RequestPut(put)).await;
         if lease != 0 && !written.as_ref().is_ok_and(|written| written.succeeded) {
-            // If this fails, the lease ends by itself.
+            // If this fails, the lease expires.
             let revoke = LeaseRevokeRequest { id: lease };
             let _ = self.unary::<_, LeaseRevokeResponse>(REVOKE, &revoke).await;
         }
+
         let written = written?;
         if !written.succeeded {
             return Ok(condition_failed(&written));
         }
+
         let revision = written.header.map_or(0, |header| header.revision);
         Ok(tagged(empty(StatusCode::NO_CONTENT), revision))
     }
 
-    async fn delete(&self, question: &Question) -> Result<Response<Body>, Status> {
-        let delete = DeleteRangeRequest { key: question.key.clone().into(), ..DeleteRangeRequest::default() };
-        let deleted = self.change(question, Operation::RequestDeleteRange(delete)).await?;
+    async fn delete(&self, request: &Question) -> Result<Response<Body>, Status> {
+        let delete = DeleteRangeRequest { key: request.key.clone().into(), ..DeleteRangeRequest::default() };
+        let deleted = self.change(request, Operation::RequestDeleteRange(delete)).await?;
         if !deleted.succeeded {
             return Ok(condition_failed(&deleted));
         }
+
         let removed = deleted.responses.first().is_some_and(|outcome| {
             matches!(&outcome.response, Some(Outcome::ResponseDeleteRange(range)) if range.deleted > 0)
         });
@@ -323,17 +341,18 @@ impl<S: GrpcRoutes> Calls<'_, S> {
     }
 
     /// Makes a change if the conditions hold. Otherwise the response tells the key's revision.
-    async fn change(&self, question: &Question, operation: Operation) -> Result<TxnResponse, Status> {
-        let look = Operation::RequestRange(RangeRequest { keys_only: true, ..question.range() });
-        let [success, failure] = [operation, look].map(|request| vec![RequestOp { request: Some(request) }]);
-        self.unary(TXN, &TxnRequest { compare: question.compares(), success, failure }).await
+    async fn change(&self, request: &Question, operation: Operation) -> Result<TxnResponse, Status> {
+        let read_revision = Operation::RequestRange(RangeRequest { keys_only: true, ..request.range() });
+        let success = vec![RequestOp { request: Some(operation) }];
+        let failure = vec![RequestOp { request: Some(read_revision) }];
+        self.unary(TXN, &TxnRequest { compare: request.compares(), success, failure }).await
     }
 }
 
-/// Returns whether the answer differs from what the caller has. An absent key is only news to
-/// someone who had a value.
-fn is_news(question: &Question, found: &RangeResponse) -> bool {
-    match (question.if_none_match, found.kvs.first()) {
+/// Returns whether the key differs from the caller's version. An absent key counts as modified
+/// only if the caller had a value.
+fn is_news(request: &Question, range: &RangeResponse) -> bool {
+    match (request.if_none_match, range.kvs.first()) {
         (None, record) => record.is_some(),
         (Some(_), None) => true,
         (Some(known), Some(record)) => !is_named(known, record.mod_revision),
@@ -362,11 +381,11 @@ fn tagged(mut response: Response<Body>, revision: i64) -> Response<Body> {
     response
 }
 
-const CHANGED: &str = "the key is not in the state that the request asks for; nothing was changed\n";
+const CHANGED: &str = "the key does not satisfy If-Match or If-None-Match; nothing was changed\n";
 
-fn condition_failed(told: &TxnResponse) -> Response<Body> {
+fn condition_failed(txn: &TxnResponse) -> Response<Body> {
     let response = plain(StatusCode::PRECONDITION_FAILED, CHANGED);
-    let range = told.responses.first().and_then(|outcome| outcome.response.as_ref());
+    let range = txn.responses.first().and_then(|outcome| outcome.response.as_ref());
     match range {
         Some(Outcome::ResponseRange(range)) if !range.kvs.is_empty() => {
             tagged(response, range.kvs[0].mod_revision)
@@ -375,16 +394,16 @@ fn condition_failed(told: &TxnResponse) -> Response<Body> {
     }
 }
 
-/// Returns an error as plain text. A caller without a login is asked for one, as browsers and curl
-/// understand it.
+/// Returns an error as plain text, with a Basic challenge if the caller is not authenticated.
 fn refused(status: &Status) -> Response<Body> {
     let text = format!("{}\n", status.message());
-    // etcd reports a missing login with this code.
-    let lacks_login =
+    // etcd reports missing credentials with this code.
+    let lacks_credentials =
         status.code() == Code::InvalidArgument && status.message().ends_with("user name is empty");
-    if status.code() != Code::Unauthenticated && !lacks_login {
+    if status.code() != Code::Unauthenticated && !lacks_credentials {
         return plain(refusal::http_status(status.code()), text);
     }
+
     let mut response = plain(StatusCode::UNAUTHORIZED, text);
     response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"tenure\""));
     response
@@ -396,8 +415,8 @@ mod tests {
 
     use super::*;
 
-    fn question(method: &str, address: &str, headers: &[(&str, &str)]) -> Result<Question, String> {
-        let mut request = Request::builder().method(method).uri(address);
+    fn question(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<Question, String> {
+        let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -405,26 +424,28 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_everything_after_the_prefix() {
-        let key = |address| question("GET", address, &[]).unwrap().key;
+    fn key_is_the_decoded_path_after_the_prefix() {
+        let key = |uri| question("GET", uri, &[]).unwrap().key;
         assert_eq!(key("/v1/keys/config/colour"), b"config/colour");
         assert_eq!(key("/v1/keys//registry/a%20b%FF+"), b"/registry/a b\xff+");
         assert!(question("GET", "/v1/keys/", &[]).is_err());
     }
 
     #[test]
-    fn misspelt_questions_and_conditions_are_refused() {
+    fn invalid_parameters_and_etags_are_rejected() {
         let ttl = question("PUT", "/v1/keys/a?ttl=1m", &[]).unwrap().ttl;
         assert_eq!(ttl, Some(Duration::from_secs(60)));
-        for (method, address) in [
+
+        for (method, uri) in [
             ("GET", "/v1/keys/a?ttl=1s"),
             ("PUT", "/v1/keys/a?wait=1s"),
             ("PUT", "/v1/keys/a?ttl=soon"),
             ("GET", "/v1/keys/a?wiat=1s"),
             ("GET", "/v1/keys/a?wait=1h"),
         ] {
-            assert!(question(method, address, &[]).is_err(), "{method} {address}");
+            assert!(question(method, uri, &[]).is_err(), "{method} {uri}");
         }
+
         let tags = [("If-Match", "\"17\""), ("If-None-Match", "*")];
         let both = question("GET", "/v1/keys/a", &tags).unwrap();
         assert_eq!((both.if_match, both.if_none_match), (Some(Tag::Revision(17)), Some(Tag::Any)));

@@ -73,10 +73,8 @@ impl Pages {
     pub fn new(node: &Node, scrape: Scrape, registry: &Registry) -> Pages {
         Pages {
             scrape,
-            healthy: registry
-                .counter(("etcd_server_health_success", "Answers of /health that all is well."), &[]),
-            unhealthy: registry
-                .counter(("etcd_server_health_failures", "Answers of /health that something is not."), &[]),
+            healthy: registry.counter(("etcd_server_health_success", "Successful /health checks."), &[]),
+            unhealthy: registry.counter(("etcd_server_health_failures", "Failed /health checks."), &[]),
             reader: node.reader.clone(),
             view: node.view.clone(),
             leadership: node.consensus.leadership(),
@@ -114,6 +112,7 @@ impl Pages {
         if method != Method::GET && method != Method::HEAD {
             return plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
+
         match path {
             "/version" => version(),
             "/health" => self.health(query).await,
@@ -141,22 +140,25 @@ impl Pages {
             None => self
                 .first_failure(serializable)
                 .await
-                .map(|why| format!("RANGE ERROR:{why}"))
+                .map(|error| format!("RANGE ERROR:{error}"))
                 .unwrap_or_default(),
         };
+
         let healthy = reason.is_empty();
-        if healthy { &self.healthy } else { &self.unhealthy }.increment(1);
+        let counter = if healthy { &self.healthy } else { &self.unhealthy };
+        counter.increment(1);
+
         let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let said = json!({ "health": if healthy { "true" } else { "false" }, "reason": reason });
-        plain(status, said.to_string())
+        let body = json!({ "health": if healthy { "true" } else { "false" }, "reason": reason });
+        plain(status, body.to_string())
     }
 
     /// Runs the checks of `/health`. Its serializable form is used as a liveness probe.
     async fn first_failure(&self, serializable: bool) -> Option<String> {
         let checks = if serializable { LIVE } else { &[Check::Serving, Check::LinearizableRead] };
         for check in checks {
-            if let Err(why) = self.check(*check).await {
-                return Some(why);
+            if let Err(error) = self.check(*check).await {
+                return Some(error);
             }
         }
         None
@@ -196,32 +198,35 @@ impl Pages {
     }
 
     /// Runs the checks of a page. `rest` is empty, or `/` and the name of a single check.
-    async fn checks(&self, name: &str, all: &[Check], rest: &str, query: &str) -> Response<Body> {
-        let wanted = rest.trim_start_matches('/');
+    async fn checks(&self, name: &str, checks: &[Check], rest: &str, query: &str) -> Response<Body> {
+        let requested = rest.trim_start_matches('/');
         let excluded: Vec<&str> = values(query, "exclude").collect();
-        let chosen: Vec<Check> = all
+        let selected: Vec<Check> = checks
             .iter()
             .copied()
-            .filter(|check| wanted.is_empty() || check.name() == wanted)
+            .filter(|check| requested.is_empty() || check.name() == requested)
             .filter(|check| !excluded.contains(&check.name()))
             .collect();
-        if chosen.is_empty() && !wanted.is_empty() {
+        if selected.is_empty() && !requested.is_empty() {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
+
         let mut report = String::new();
         let mut failed = false;
-        for check in chosen {
+        for check in selected {
             match self.check(check).await {
                 Ok(()) => report += &format!("[+]{} ok\n", check.name()),
-                Err(why) => {
+                Err(error) => {
                     failed = true;
-                    report += &format!("[-]{} failed: {why}\n", check.name());
+                    report += &format!("[-]{} failed: {error}\n", check.name());
                 }
             }
         }
+
         if failed {
             return plain(StatusCode::SERVICE_UNAVAILABLE, format!("{report}{name} check failed\n"));
         }
+
         let verbose = query.split('&').any(|pair| pair == "verbose" || pair.starts_with("verbose="));
         plain(
             StatusCode::OK,
@@ -255,8 +260,8 @@ impl Pages {
 /// parse it.
 fn version() -> Response<Body> {
     let (minor, _) = ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
-    let said = format!(r#"{{"etcdserver":"{ETCD_COMPATIBILITY_VERSION}","etcdcluster":"{minor}.0"}}"#);
-    typed(StatusCode::OK, "application/json", said)
+    let body = format!(r#"{{"etcdserver":"{ETCD_COMPATIBILITY_VERSION}","etcdcluster":"{minor}.0"}}"#);
+    typed(StatusCode::OK, "application/json", body)
 }
 
 fn values<'q>(query: &'q str, name: &'q str) -> impl Iterator<Item = &'q str> {

@@ -55,53 +55,52 @@ impl Discovery {
     }
 
     pub async fn answer(&self, query: &str) -> Response<Body> {
-        let question = match Question::parse(query) {
-            Ok(question) => question,
+        let query = match Question::parse(query) {
+            Ok(query) => query,
             Err(text) => return plain(StatusCode::BAD_REQUEST, text),
         };
 
-        offload::run(Lane::Listing, self.clone().targets(question)).await
+        offload::run(Lane::Listing, self.clone().targets(query)).await
     }
 
-    async fn targets(self, question: Question) -> Response<Body> {
-        match self.instances(&question).await {
+    async fn targets(self, query: Question) -> Response<Body> {
+        match self.instances(&query).await {
             Ok(Some(instances)) => {
                 let groups =
-                    instances.iter().filter_map(|instance| group(instance, question.endpoint.as_deref()));
+                    instances.iter().filter_map(|instance| group(instance, query.endpoint.as_deref()));
                 let groups: Vec<_> = groups.collect();
                 typed(StatusCode::OK, "application/json", serde_json::Value::Array(groups).to_string())
             }
             Ok(None) => {
-                let text =
-                    format!("no service {:?} is registered, and none has a policy\n", question.service);
+                let text = format!("service {:?} has no instances and no policy\n", query.service);
                 plain(StatusCode::NOT_FOUND, text)
             }
             Err(Error::Refused(refusal)) => plain(StatusCode::BAD_REQUEST, format!("{refusal}\n")),
-            Err(Error::Failed(failure)) => plain(
-                StatusCode::SERVICE_UNAVAILABLE,
-                format!("the registry cannot be read now: {failure}\n"),
-            ),
+            Err(Error::Failed(failure)) => {
+                plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot read the registry: {failure}\n"))
+            }
         }
     }
 
     /// Returns the selected instances that are not lost, or `None` if the service does not exist.
-    async fn instances(&self, question: &Question) -> Result<Option<Vec<Instance>>, Error> {
+    async fn instances(&self, query: &Question) -> Result<Option<Vec<Instance>>, Error> {
         let services =
-            Some(ServiceRange { which: Some(service_range::Which::Service(question.service.clone())) });
-        let selector = Some(question.selector.clone());
-        let mut ask = LookupRequest { services, selector, ..LookupRequest::default() };
+            Some(ServiceRange { which: Some(service_range::Which::Service(query.service.clone())) });
+        let selector = Some(query.selector.clone());
+        let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
+
         let mut instances = Vec::new();
         loop {
-            let found = self.registry.lookup(ask.clone()).await?;
-            instances
-                .extend(found.instances.into_iter().filter(|instance| instance.health() != Health::Lost));
-            ask.after = found.next;
-            if ask.after.is_none() {
+            let page = self.registry.lookup(request.clone()).await?;
+            instances.extend(page.instances.into_iter().filter(|instance| instance.health() != Health::Lost));
+            request.after = page.next;
+            if request.after.is_none() {
                 break;
             }
         }
-        let known = !instances.is_empty() || self.knows(&question.service).await?;
-        Ok(known.then_some(instances))
+
+        let exists = !instances.is_empty() || self.knows(&query.service).await?;
+        Ok(exists.then_some(instances))
     }
 
     async fn knows(&self, service: &str) -> Result<bool, Error> {
@@ -115,11 +114,13 @@ impl Discovery {
 /// Checks that the caller may look up the service, by a call with its credentials.
 pub async fn check<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), Status> {
     // An invalid query is explained by the page itself, and reveals nothing.
-    let Ok(question) = Question::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
-    let services = Some(ServiceRange { which: Some(service_range::Which::Service(question.service)) });
+    let Ok(query) = Question::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
+
+    let services = Some(ServiceRange { which: Some(service_range::Which::Service(query.service)) });
     let lookup = LookupRequest { services, limit: 1, ..LookupRequest::default() };
     let message = Body::new(Full::from(frame(&lookup.encode_to_vec())));
     let response = call::ask(service, call::grpc_request(LOOKUP, head, message)).await;
+
     match Status::from_header_map(response.headers()) {
         Some(status) if is_about_the_caller(&status) => Err(status),
         _ => Ok(()),
@@ -138,7 +139,7 @@ fn is_about_the_caller(status: &Status) -> bool {
 /// Returns the response for a caller who may not look up the service. Prometheus then keeps its
 /// targets.
 pub fn refused(status: &Status) -> Response<Body> {
-    let text = format!("{}; log in with basic_auth or a token\n", status.message());
+    let text = format!("{}; authenticate with basic_auth or a token\n", status.message());
     let mut response = plain(StatusCode::UNAUTHORIZED, text);
     response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"tenure\""));
     response
@@ -146,30 +147,31 @@ pub fn refused(status: &Status) -> Response<Body> {
 
 impl Question {
     fn parse(query: &str) -> Result<Question, String> {
-        let mut question = Question::default();
+        let mut parsed = Question::default();
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
-            let selector = &mut question.selector;
+            let selector = &mut parsed.selector;
             match (&*name, &*value) {
-                ("service", service) => question.service = service.to_owned(),
-                ("endpoint", endpoint) => question.endpoint = Some(endpoint.to_owned()),
+                ("service", service) => parsed.service = service.to_owned(),
+                ("endpoint", endpoint) => parsed.endpoint = Some(endpoint.to_owned()),
                 ("zone", zone) => selector.zones.push(zone.to_owned()),
                 ("health", "passing") => selector.healths.push(Health::Passing.into()),
                 ("label", label) => {
-                    let (key, value) = label.split_once(':').ok_or("write label=KEY:VALUE\n")?;
+                    let (key, value) = label.split_once(':').ok_or("invalid label; use label=KEY:VALUE\n")?;
                     selector.labels.insert(key.to_owned(), value.to_owned());
                 }
                 (name, value) => {
                     return Err(format!(
-                        "{name}={value} is not understood: ask for service=NAME, and with it label=KEY:VALUE, zone=ZONE, \
+                        "unsupported parameter {name}={value}; use service=NAME, and optionally label=KEY:VALUE, zone=ZONE, \
                          health=passing, endpoint=NAME\n"
                     ));
                 }
             }
         }
-        match question.service.is_empty() {
-            true => Err("say which: service=NAME\n".to_owned()),
-            false => Ok(question),
+
+        if parsed.service.is_empty() {
+            return Err("missing parameter service=NAME\n".to_owned());
         }
+        Ok(parsed)
     }
 }
 
@@ -177,13 +179,14 @@ impl Question {
 /// endpoint.
 fn group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
     let registration = instance.registration.as_ref()?;
-    let named = |name: &str| registration.endpoints.iter().find(|endpoint| endpoint.name == name);
+    let find_endpoint = |name: &str| registration.endpoints.iter().find(|endpoint| endpoint.name == name);
     let endpoint = match endpoint {
-        Some(name) => named(name)?,
-        None => named(METRICS).or(registration.endpoints.first())?,
+        Some(name) => find_endpoint(name)?,
+        None => find_endpoint(METRICS).or(registration.endpoints.first())?,
     };
+
     let health = instance.health().as_str_name().trim_start_matches("HEALTH_").to_lowercase();
-    let facts = [
+    let attributes = [
         ("service", registration.service.clone()),
         ("id", registration.id.clone()),
         ("version", registration.version.clone()),
@@ -196,23 +199,25 @@ fn group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Valu
         ("maintenance", instance.maintenance.to_string()),
         ("stale", instance.stale.to_string()),
     ];
-    let facts = facts.into_iter().map(|(name, value)| (format!("{META}{name}"), value.into()));
+
+    let attributes = attributes.into_iter().map(|(name, value)| (format!("{META}{name}"), value.into()));
     let labels = registration.labels.iter();
     let labels = labels.map(|(name, value)| (format!("{META}label_{}", word(name)), value.as_str().into()));
-    let labels: serde_json::Map<String, serde_json::Value> = facts.chain(labels).collect();
+    let labels: serde_json::Map<String, serde_json::Value> = attributes.chain(labels).collect();
     Some(serde_json::json!({ "targets": [address(endpoint)], "labels": labels }))
 }
 
 fn address(Endpoint { host, port, .. }: &Endpoint) -> String {
-    match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     }
 }
 
 /// Replaces the characters that Prometheus does not allow in label names.
 fn word(name: &str) -> String {
-    name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '_' }).collect()
+    name.chars().map(|character| if character.is_ascii_alphanumeric() { character } else { '_' }).collect()
 }
 
 #[cfg(test)]
@@ -220,19 +225,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_are_read_whole_or_not_at_all() {
-        let question =
+    fn query_parser_rejects_any_invalid_parameter() {
+        let parsed =
             Question::parse("service=a%20b&label=tier:web:1&zone=x&health=passing&endpoint=admin").unwrap();
-        assert_eq!((question.service.as_str(), question.endpoint.as_deref()), ("a b", Some("admin")));
-        assert_eq!(question.selector.labels.get("tier").map(String::as_str), Some("web:1"));
-        assert_eq!(question.selector.healths, [i32::from(Health::Passing)]);
+        assert_eq!((parsed.service.as_str(), parsed.endpoint.as_deref()), ("a b", Some("admin")));
+        assert_eq!(parsed.selector.labels.get("tier").map(String::as_str), Some("web:1"));
+        assert_eq!(parsed.selector.healths, [i32::from(Health::Passing)]);
+
         for query in ["", "service=", "service=a&label=x", "service=a&health=lost", "service=a&lable=x:y"] {
             assert!(Question::parse(query).is_err(), "{query}");
         }
     }
 
     #[test]
-    fn an_address_of_many_colons_stands_in_brackets() {
+    fn addresses_and_labels_use_prometheus_syntax() {
         let endpoint = |host: &str| Endpoint { host: host.into(), port: 80, ..Endpoint::default() };
         assert_eq!(address(&endpoint("::1")), "[::1]:80");
         assert_eq!(address(&endpoint("web-1")), "web-1:80");

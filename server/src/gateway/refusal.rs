@@ -46,10 +46,11 @@ pub fn line(status: &Status) -> String {
     let code = status.code() as i32;
     let http = http_status(status.code());
     let text = json!(status.message());
-    let number = http.as_u16();
-    let name = json!(http.canonical_reason().unwrap_or_default());
+    let http_code = http.as_u16();
+    let http_reason = json!(http.canonical_reason().unwrap_or_default());
+
     format!(
-        "{{\"error\":{{\"grpc_code\":{code},\"http_code\":{number},\"message\":{text},\"http_status\":{name},\"code\":{code}{}}}}}\n",
+        "{{\"error\":{{\"grpc_code\":{code},\"http_code\":{http_code},\"message\":{text},\"http_status\":{http_reason},\"code\":{code}{}}}}}\n",
         details(status)
     )
 }
@@ -65,10 +66,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_escaped_and_found_by_clients_of_any_age() {
+    fn error_body_has_the_fields_of_all_gateway_versions() {
         let status = Status::not_found("a \"quoted\" text\n");
-        let whole: serde_json::Value = serde_json::from_str(&unary(&status)).unwrap();
-        assert_eq!(whole, json!({ "error": status.message(), "code": 5, "message": status.message() }));
+        let body: serde_json::Value = serde_json::from_str(&unary(&status)).unwrap();
+        assert_eq!(body, json!({ "error": status.message(), "code": 5, "message": status.message() }));
+
         let line: serde_json::Value = serde_json::from_str(&line(&status)).unwrap();
         let error = json!({
             "grpc_code": 5, "http_code": 404, "message": status.message(), "http_status": "Not Found", "code": 5
@@ -77,10 +79,11 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_passed_on() {
+    fn error_body_includes_the_reason() {
         let details =
             ErrorDetails::with_error_info("STALE_TOKEN", "tenure", HashMap::<String, String>::new());
         let status = Status::with_error_details(Code::FailedPrecondition, "too late", details);
+
         for text in [unary(&status), line(&status)] {
             let body: serde_json::Value = serde_json::from_str(&text).unwrap();
             let details = body.get("details").or_else(|| body["error"].get("details")).unwrap();

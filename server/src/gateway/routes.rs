@@ -39,16 +39,19 @@ pub fn may_exist(path: &str) -> bool {
 
 impl Routes {
     pub fn new() -> Routes {
-        let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("we made these descriptors");
-        let rule = pool.get_extension_by_name("google.api.http").expect("its file is compiled in");
-        let mut known = Routes { routes: Vec::new(), paths: HashMap::new() };
+        let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
+        let rule =
+            pool.get_extension_by_name("google.api.http").expect("the descriptors include google.api.http");
+
+        let mut table = Routes { routes: Vec::new(), paths: HashMap::new() };
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let options = method.options();
             if !options.has_extension(&rule) {
                 continue;
             }
-            let number = known.routes.len();
-            known.routes.push(Route {
+
+            let index = table.routes.len();
+            table.routes.push(Route {
                 method: format!("/{}/{}", method.parent_service().full_name(), method.name()),
                 input: method.input(),
                 output: Arc::new(Schema::new(&method.output())),
@@ -56,22 +59,23 @@ impl Routes {
                 answers_many: method.is_server_streaming(),
             });
             if let Value::Message(rule) = &*options.get_extension(&rule) {
-                known.add_paths(rule, number);
+                table.add_paths(rule, index);
             }
         }
-        known
+        table
     }
 
-    fn add_paths(&mut self, rule: &DynamicMessage, number: usize) {
+    fn add_paths(&mut self, rule: &DynamicMessage, index: usize) {
         if let Some(Value::String(path)) = rule.get_field_by_name("post").as_deref()
             && !path.is_empty()
         {
-            self.paths.insert(path.clone(), number);
+            self.paths.insert(path.clone(), index);
         }
-        let Some(more) = rule.get_field_by_name("additional_bindings") else { return };
-        for binding in more.as_list().unwrap_or_default() {
+
+        let Some(bindings) = rule.get_field_by_name("additional_bindings") else { return };
+        for binding in bindings.as_list().unwrap_or_default() {
             if let Value::Message(rule) = binding {
-                self.add_paths(rule, number);
+                self.add_paths(rule, index);
             }
         }
     }
@@ -82,11 +86,11 @@ impl Routes {
     }
 
     pub fn find(&self, path: &str) -> Option<&Route> {
-        let number = match path.strip_prefix(OLD_PREFIX) {
+        let index = match path.strip_prefix(OLD_PREFIX) {
             Some(rest) => self.paths.get(&format!("{PREFIX}{rest}")),
             None => self.paths.get(path),
         };
-        number.map(|number| &self.routes[*number])
+        index.map(|index| &self.routes[*index])
     }
 }
 
@@ -97,15 +101,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_to_their_methods() {
+    fn paths_map_to_grpc_methods() {
         let routes = Routes::new();
         let method = |path: &str| routes.find(path).map(|route| route.method.clone());
+
         assert_eq!(method("/v3/kv/range").unwrap(), "/etcdserverpb.KV/Range");
         assert_eq!(method("/v3beta/kv/range").unwrap(), "/etcdserverpb.KV/Range");
         assert_eq!(method("/v3/kv/lease/revoke").unwrap(), "/etcdserverpb.Lease/LeaseRevoke");
         assert_eq!(method("/v3/cluster/member/list").unwrap(), "/etcdserverpb.Cluster/MemberList");
         assert_eq!(method("/v3alpha/kv/range"), None);
         assert_eq!(method("/v3/kv"), None);
+
         let watch = routes.find("/v3/watch").unwrap();
         assert!(watch.asks_many && watch.answers_many);
         assert!(routes.paths.keys().all(|path| may_exist(path)));

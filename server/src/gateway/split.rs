@@ -26,10 +26,10 @@ pub enum Malformed {
 impl std::fmt::Display for Malformed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Malformed::NoObject(begun) => {
-                write!(f, "invalid character {begun:?} looking for beginning of value")
+            Malformed::NoObject(character) => {
+                write!(f, "invalid character {character:?} looking for beginning of value")
             }
-            Malformed::TooLarge => f.write_str("the request is larger than the server reads"),
+            Malformed::TooLarge => f.write_str("the request exceeds the size limit; see --max-request-bytes"),
             Malformed::CutShort => f.write_str("unexpected EOF"),
         }
     }
@@ -42,21 +42,22 @@ impl Splitter {
         Splitter { bytes, bytes_max, seen: 0, depth: 0, in_string: false, escaped: false }
     }
 
-    pub fn push(&mut self, piece: &[u8]) {
-        self.bytes.extend_from_slice(piece);
+    pub fn push(&mut self, chunk: &[u8]) {
+        self.bytes.extend_from_slice(chunk);
     }
 
     /// Returns the next object, or `None` if more bytes are needed.
     pub fn next(&mut self) -> Result<Option<Bytes>, Malformed> {
         if self.depth == 0 {
-            let blank = self.bytes.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
-            self.bytes.advance(blank);
+            let whitespace = self.bytes.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+            self.bytes.advance(whitespace);
             match self.bytes.first() {
                 None => return Ok(None),
                 Some(b'{') => {}
                 Some(other) => return Err(Malformed::NoObject(char::from(*other))),
             }
         }
+
         while let Some(byte) = self.bytes.get(self.seen) {
             self.seen += 1;
             if self.look(*byte) {
@@ -65,6 +66,7 @@ impl Splitter {
                 return Ok(Some(object));
             }
         }
+
         if self.bytes.len() > self.bytes_max { Err(Malformed::TooLarge) } else { Ok(None) }
     }
 
@@ -84,6 +86,7 @@ impl Splitter {
             }
             return false;
         }
+
         match byte {
             b'"' => self.in_string = true,
             b'{' => self.depth += 1,
@@ -104,34 +107,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_found_however_they_are_cut() {
+    fn splitting_is_independent_of_chunk_size() {
         let text = br#" {"a":"}{\"","b":{}}  {"c":1}{}"#;
         for size in 1..text.len() {
             let mut splitter = Splitter::new(100);
             let mut found = Vec::new();
-            for piece in text.chunks(size) {
-                splitter.push(piece);
+            for chunk in text.chunks(size) {
+                splitter.push(chunk);
                 while let Some(object) = splitter.next().unwrap() {
                     found.push(object);
                 }
             }
+
             assert_eq!(found, [&br#"{"a":"}{\"","b":{}}"#[..], br#"{"c":1}"#, b"{}"], "in pieces of {size}");
             assert_eq!(splitter.end(), Ok(()));
         }
     }
 
     #[test]
-    fn what_is_no_object_is_refused() {
+    fn malformed_input_is_rejected() {
         let next = |text: &[u8]| {
             let mut splitter = Splitter::new(10);
             splitter.push(text);
             splitter.next()
         };
+
         assert_eq!(next(b"x"), Err(Malformed::NoObject('x')));
         assert_eq!(next(b"}"), Err(Malformed::NoObject('}')));
         assert_eq!(next(b"{\"aaaaaaaaaaaaaaa"), Err(Malformed::TooLarge));
-        let mut cut = Splitter::new(10);
-        cut.push(b"{\"a\"");
-        assert_eq!((cut.next(), cut.end()), (Ok(None), Err(Malformed::CutShort)));
+
+        let mut truncated = Splitter::new(10);
+        truncated.push(b"{\"a\"");
+        assert_eq!((truncated.next(), truncated.end()), (Ok(None), Err(Malformed::CutShort)));
     }
 }

@@ -40,18 +40,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_has_the_type_that_the_layout_page_gives() {
+    fn value_types_match_the_documented_key_layout() {
         let page = include_str!("../../../docs/key-layout.md");
-        let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("we made these descriptors");
+        let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
+
         let mut parent = String::new();
         let mut checked = 0;
         for row in page.lines() {
             if let Some((_, rest)) = row.split_once("All below `") {
                 parent = rest.split('`').next().unwrap_or_default().to_owned();
             }
+
             let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
             let [_, key, value, _, _, ..] = cells[..] else { continue };
             let Some(message) = pool.get_message_by_name(&format!("tenure.v1.{value}")) else { continue };
+
             let key = match key.strip_prefix(".../") {
                 Some(rest) => format!("/_tenure/registry/<service>/{rest}"),
                 None if key.starts_with("/_tenure/") => key.to_owned(),
@@ -60,6 +63,7 @@ mod tests {
             assert_eq!(type_of(key.as_bytes()), Some(message.full_name()), "{key}");
             checked += 1;
         }
+
         assert!(checked >= 20, "only {checked} rows were found");
         assert_eq!(type_of(b"/registry/pods/a"), None);
     }

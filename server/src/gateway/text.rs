@@ -1,4 +1,4 @@
-//! Reads the body of a gRPC response as JSON text, in pieces of bounded size.
+//! Reads the body of a gRPC response as JSON text, in chunks of bounded size.
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
@@ -12,7 +12,7 @@ use super::transcode::Transcoder;
 use crate::budget::FRAME_BYTES;
 use crate::bulk;
 
-/// Size up to which a line of a stream is one piece. Some clients parse each HTTP chunk by itself.
+/// Size up to which a line of a stream is one chunk. Some clients parse each HTTP chunk by itself.
 const LINE_BYTES_MAX: usize = 8 << 20;
 
 /// The text of a response: one object, or for a stream one line per message.
@@ -22,7 +22,7 @@ pub struct Text {
     transcoder: Transcoder,
     /// The part of the last frame that the transcoder has not received yet.
     unread: Bytes,
-    /// The last piece ended inside a message.
+    /// The last chunk ended inside a message.
     is_partial: bool,
 }
 
@@ -48,7 +48,7 @@ impl Text {
         self.is_partial
     }
 
-    /// Returns the next piece, or `None` at the end. No piece spans two messages.
+    /// Returns the next chunk, or `None` at the end. No chunk spans two messages.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut text = Vec::new();
         if self.is_stream && !self.is_partial {
@@ -56,12 +56,12 @@ impl Text {
         }
 
         let mut frame = Bytes::new();
-        let enough = if self.is_stream { LINE_BYTES_MAX } else { 1 };
+        let min_bytes = if self.is_stream { LINE_BYTES_MAX } else { 1 };
         loop {
             let has_ended = self.transcoder.write(&mut text).map_err(|error| {
                 Status::internal(format!("the response cannot be written as JSON: {error}"))
             })?;
-            if has_ended || text.len() >= enough {
+            if has_ended || text.len() >= min_bytes {
                 self.is_partial = !has_ended;
                 break;
             }
@@ -100,13 +100,13 @@ impl Text {
         }))
     }
 
-    /// Returns `first` and the remaining pieces. A failure between two lines becomes the last line.
+    /// Returns `first` and the remaining chunks. A failure between two lines becomes the last line.
     /// Inside a message it aborts the body, so that the client cannot take it for complete.
     pub fn after(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let rest = stream::unfold(Some(self), |text| async move {
             let mut text = text?;
             Some(match text.next().await.transpose()? {
-                Ok(piece) => (Ok(piece), Some(text)),
+                Ok(chunk) => (Ok(chunk), Some(text)),
                 Err(status) if text.is_stream && !text.is_partial => {
                     (Ok(refusal::line(&status).into()), None)
                 }

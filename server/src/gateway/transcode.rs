@@ -57,8 +57,8 @@ impl Transcoder {
         Transcoder { schema, input: BytesMut::new(), open: Vec::new() }
     }
 
-    pub fn push(&mut self, piece: &[u8]) {
-        self.input.extend_from_slice(piece);
+    pub fn push(&mut self, chunk: &[u8]) {
+        self.input.extend_from_slice(chunk);
     }
 
     /// Appends text until the input is used up or a message ends. Returns whether one has ended.

@@ -28,10 +28,12 @@ pub struct UnknownField {
 
 impl UnknownField {
     pub fn new(name: &str, message: &MessageDescriptor) -> UnknownField {
-        let letters = name.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { '?' });
-        let name: String = letters.take(LETTERS_MAX).collect();
-        let known = message.fields().map(|field| (strsim::jaro_winkler(&name, field.name()), field));
-        let nearest = known.max_by(|(one, _), (other, _)| one.total_cmp(other));
+        let characters =
+            name.chars().map(|character| if character.is_ascii_graphic() { character } else { '?' });
+        let name: String = characters.take(LETTERS_MAX).collect();
+
+        let candidates = message.fields().map(|field| (strsim::jaro_winkler(&name, field.name()), field));
+        let nearest = candidates.max_by(|(left, _), (right, _)| left.total_cmp(right));
         let nearest = nearest.filter(|(similarity, _)| *similarity >= SIMILARITY_MIN);
         UnknownField { nearest: nearest.map(|(_, field)| field.name().to_owned()), name }
     }
@@ -79,14 +81,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_known_field_is_named_if_it_is_near() {
+    fn similar_field_name_is_suggested() {
         let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
         let put = pool.get_message_by_name("etcdserverpb.PutRequest").unwrap();
-        let said = |name: &str| UnknownField::new(name, &put).to_string();
-        assert_eq!(said("vlaue"), "vlaue (did you mean value?)");
-        assert_eq!(said("prevkv"), "prevkv (did you mean prev_kv?)");
-        assert_eq!(said("color"), "color");
-        assert_eq!(said("a\r\nSet-Cookie: ü"), "a??Set-Cookie:??");
+        let describe = |name: &str| UnknownField::new(name, &put).to_string();
+
+        assert_eq!(describe("vlaue"), "vlaue (did you mean value?)");
+        assert_eq!(describe("prevkv"), "prevkv (did you mean prev_kv?)");
+        assert_eq!(describe("color"), "color");
+        assert_eq!(describe("a\r\nSet-Cookie: ü"), "a??Set-Cookie:??");
+
         let many = vec![UnknownField::new(&"x".repeat(1_000), &put); 1_000];
         let value = named(&many).unwrap();
         assert!(value.len() < 1_000 && value.to_str().unwrap().ends_with("x, 992 more"), "{value:?}");
@@ -94,13 +98,18 @@ mod tests {
     }
 
     #[test]
-    fn strictness_is_one_preference_among_others() {
-        let refused = |value: &str| {
+    fn strict_handling_is_parsed_from_prefer_header() {
+        let parses_as_strict = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(PREFER, value.parse().unwrap());
             are_refused(&headers)
         };
-        assert!(refused("handling=strict") && refused("wait=5, Handling=\"strict\"; x=1"));
-        assert!(!refused("handling=lenient") && !refused("strict") && !are_refused(&HeaderMap::new()));
+
+        assert!(parses_as_strict("handling=strict") && parses_as_strict("wait=5, Handling=\"strict\"; x=1"));
+        assert!(
+            !parses_as_strict("handling=lenient")
+                && !parses_as_strict("strict")
+                && !are_refused(&HeaderMap::new())
+        );
     }
 }

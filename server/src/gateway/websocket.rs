@@ -35,7 +35,7 @@ const BEARER: &str = "Bearer";
 
 /// Returns whether the client requests an upgrade to a WebSocket.
 pub fn is_asked_for(headers: &HeaderMap) -> bool {
-    headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// Answers the handshake and starts a task for the call, which ends with the socket.
@@ -44,8 +44,11 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
     let (mut head, _) = request.into_parts();
     let response = match create_response(&Request::from_parts(head.clone(), ())) {
         Ok(response) => response,
-        Err(why) => return plain(StatusCode::BAD_REQUEST, format!("no WebSocket handshake: {why}\n")),
+        Err(error) => {
+            return plain(StatusCode::BAD_REQUEST, format!("invalid WebSocket handshake: {error}\n"));
+        }
     };
+
     let mut response = response.map(|()| Body::empty());
     if let Some(token) = token(&head.headers) {
         head.headers.insert(AUTHORIZATION, token);
@@ -59,8 +62,8 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
 
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let (scheme, token) = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?.split_once(',')?;
-    let bearer = scheme.trim().eq_ignore_ascii_case(BEARER);
-    bearer.then(|| HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok())?
+    let is_bearer = scheme.trim().eq_ignore_ascii_case(BEARER);
+    is_bearer.then(|| HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok())?
 }
 
 /// Carries the call's messages until the call ends or the client closes the socket.
@@ -68,47 +71,51 @@ async fn converse<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, u
     // An error means that the client disconnected before the response was sent.
     let Ok(connection) = upgrade.await else { return };
     let Some(route) = shared.route(head.uri.path()).await else { return };
+
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
         .write_buffer_size(BUFFER_BYTES)
         .max_message_size(Some(shared.body_bytes_max))
         .max_frame_size(Some(shared.body_bytes_max));
     let socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
-    let (mut answers, mut messages) = socket.split();
+    let (mut sink, mut messages) = socket.split();
     let (requests, body) = mpsc::channel::<Bytes>(1);
+
     // Continues to read after the last request, to answer pings and to notice the end of the
     // socket.
-    let ask = async {
+    let receive_requests = async {
         let mut requests = Some(requests);
         while let Some(Ok(message)) = messages.next().await {
             if !matches!(message, Message::Text(_) | Message::Binary(_)) {
                 continue;
             }
-            if let Some(open) = &requests {
+            if let Some(sender) = &requests {
                 // An error means that the call no longer reads requests. Its response states the
                 // reason.
-                let _ = open.send(message.into_data()).await;
+                let _ = sender.send(message.into_data()).await;
             }
             if !route.asks_many {
                 requests = None;
             }
         }
     };
-    let answer = async {
+
+    let send_responses = async {
         let body = stream::unfold(body, |mut body| async move {
-            let piece = body.recv().await?;
-            Some((Ok::<_, Status>(http_body::Frame::data(piece)), body))
+            let chunk = body.recv().await?;
+            Some((Ok::<_, Status>(http_body::Frame::data(chunk)), body))
         });
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(body))));
         let response = call::call(route, service, request, shared.body_bytes_max).await;
         // After an error the socket is dropped without a closing handshake.
-        if send(response.into_body(), &mut answers).await.is_some() {
-            let _ = answers.close().await;
+        if send(response.into_body(), &mut sink).await.is_some() {
+            let _ = sink.close().await;
         }
     };
+
     tokio::select! {
-        () = ask => {}
-        () = answer => {}
+        () = receive_requests => {}
+        () = send_responses => {}
     }
 }
 
@@ -119,8 +126,8 @@ async fn send(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Option<(
     let mut body = Paced::new(body);
     let mut kind = Data::Text;
 
-    while let Some(piece) = body.frame().await {
-        let Ok(text) = piece.ok()?.into_data() else { continue };
+    while let Some(chunk) = body.frame().await {
+        let Ok(text) = chunk.ok()?.into_data() else { continue };
         let line = text.strip_suffix(b"\n");
         let is_final = line.is_some() || body.is_end_stream();
 

@@ -45,8 +45,8 @@ impl Schema {
     }
 
     fn add(&mut self, message: &MessageDescriptor) -> usize {
-        if let Some(known) = self.shapes.iter().position(|shape| shape.descriptor == *message) {
-            return known;
+        if let Some(existing) = self.shapes.iter().position(|shape| shape.descriptor == *message) {
+            return existing;
         }
 
         let index = self.shapes.len();
@@ -91,8 +91,8 @@ impl Schema {
 /// Returns whether a field's number lies between those of a oneof to which it does not belong. prost
 /// writes a oneof at its lowest number, so the fields may then be out of order.
 fn splits_oneof(field: &FieldDescriptor) -> bool {
-    let own = field.containing_oneof();
-    field.parent_message().oneofs().filter(|oneof| Some(oneof) != own.as_ref()).any(|oneof| {
+    let containing = field.containing_oneof();
+    field.parent_message().oneofs().filter(|oneof| Some(oneof) != containing.as_ref()).any(|oneof| {
         oneof.fields().any(|other| other.number() < field.number())
             && oneof.fields().any(|other| other.number() > field.number())
     })

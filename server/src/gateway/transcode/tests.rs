@@ -52,7 +52,7 @@ fn message(kind: &MessageDescriptor, depth: usize, seed: &mut u64) -> DynamicMes
 }
 
 #[test]
-fn every_response_has_the_text_of_the_library_however_it_is_cut() {
+fn output_matches_prost_reflect_for_any_chunk_size() {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
     let mut seed = 1;
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
@@ -65,8 +65,8 @@ fn every_response_has_the_text_of_the_library_however_it_is_cut() {
         let mut transcoder = Transcoder::new(Arc::new(Schema::new(&kind)));
         for size in [1, 7, input.len()] {
             let mut text = Vec::new();
-            for piece in input.chunks(size) {
-                transcoder.push(piece);
+            for chunk in input.chunks(size) {
+                transcoder.push(chunk);
                 while transcoder.write(&mut text).unwrap() {
                     text.push(b'\n');
                 }
@@ -77,7 +77,7 @@ fn every_response_has_the_text_of_the_library_however_it_is_cut() {
 }
 
 #[test]
-fn no_response_with_a_list_of_messages_is_converted_as_a_whole() {
+fn responses_with_lists_are_transcoded_incrementally() {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
     let public = pool.all_messages().filter(|kind| kind.package_name() != "tenure.internal");
     for kind in public.filter(|kind| kind.name().ends_with("Response")) {
