@@ -95,10 +95,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_never_happened_is_there_as_zero() {
+    fn metrics_start_at_zero() {
         let registry = Arc::new(Registry::default());
         let _meters = Meters::new(&registry, Duration::MAX);
         let page = registry.page();
+
         for line in [
             "# TYPE etcd_server_leader_changes_seen_total counter",
             "etcd_server_leader_changes_seen_total 0",

@@ -4,8 +4,8 @@
 //!
 //! | file       | content                                                           |
 //! |------------|-------------------------------------------------------------------|
-//! | `standing` | leadership, position in the log, proposals in progress            |
-//! | `holdings` | keys, leases, watches, bytes                                      |
+//! | `member`   | leadership, position in the log, proposals in progress            |
+//! | `store`    | keys, leases, watches, bytes                                      |
 //! | `network`  | traffic with other members and clients                            |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
 
@@ -52,34 +52,36 @@ impl Scrape {
         clients: Arc<Traffic>,
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
-        let parts = Parts {
+        let collectors = Parts {
             standing: MemberMetrics::new(node, cluster, member, &registry),
             holdings: Holdings::new(node, &registry),
             network: Network::new(node, member, registry.clone(), clients),
             recipes: Recipes::new(node, &registry),
             process: Process::new(&registry, started_unix_ms),
         };
+
         let served = registry.counter(
-            ("promhttp_metric_handler_requests_total", "Pages of metrics that were asked for."),
+            ("promhttp_metric_handler_requests_total", "Requests for the metrics page."),
             &[("code", "200")],
         );
-        Scrape { parts: Arc::new(Mutex::new(parts)), registry, served }
+        Scrape { parts: Arc::new(Mutex::new(collectors)), registry, served }
     }
 
     /// Returns the page, or `None` if this member is stopping.
     pub async fn page(&self) -> Option<String> {
         // The thread owns the guard, because it continues if the request is cancelled.
-        let mut parts = self.parts.clone().lock_owned().await;
+        let mut collectors = self.parts.clone().lock_owned().await;
         self.served.increment(1);
+
         let registry = self.registry.clone();
-        let work = move || {
-            parts.standing.read();
-            parts.holdings.read();
-            parts.network.read();
-            parts.recipes.read();
-            parts.process.read();
+        let collect = move || {
+            collectors.standing.read();
+            collectors.holdings.read();
+            collectors.network.read();
+            collectors.recipes.read();
+            collectors.process.read();
             registry.page()
         };
-        simulation::blocking(work).await.ok()
+        simulation::blocking(collect).await.ok()
     }
 }

@@ -40,8 +40,8 @@ pub struct Reading {
 impl Buckets {
     /// Creates a histogram with the bounds for this name.
     pub fn named(name: &str) -> Buckets {
-        let other = OTHERS.iter().find(|(other, _)| *other == name);
-        let bounds = other.map_or(SECONDS, |(_, bounds)| bounds);
+        let custom = OTHERS.iter().find(|(metric, _)| *metric == name);
+        let bounds = custom.map_or(SECONDS, |(_, bounds)| bounds);
         Buckets {
             bounds,
             counts: (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect(),
@@ -51,13 +51,14 @@ impl Buckets {
 
     pub fn read(&self) -> Reading {
         let mut count = 0;
-        let mut counts = self.counts.iter().map(|number| {
-            count += number.load(Ordering::Relaxed);
+        let mut counts = self.counts.iter().map(|bucket| {
+            count += bucket.load(Ordering::Relaxed);
             count
         });
-        let up_to = self.bounds.iter().copied().zip(&mut counts).collect();
+
+        let cumulative = self.bounds.iter().copied().zip(&mut counts).collect();
         let count = counts.next().unwrap_or_default();
-        Reading { up_to, count, sum: f64::from_bits(self.sum.load(Ordering::Relaxed)) }
+        Reading { up_to: cumulative, count, sum: f64::from_bits(self.sum.load(Ordering::Relaxed)) }
     }
 }
 
@@ -65,6 +66,7 @@ impl HistogramFn for Buckets {
     fn record(&self, value: f64) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
+
         let add = |sum| Some((f64::from_bits(sum) + value).to_bits());
         // The closure always returns a value, so this cannot fail.
         let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
@@ -76,19 +78,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_counts_up_to_its_bound() {
+    fn buckets_are_cumulative_and_inclusive() {
         let buckets = Buckets::named("of_seconds");
         for value in [0.5, 0.500_1, 0.0, 11.0] {
             buckets.record(value);
         }
-        let reading = buckets.read();
-        let up_to = |bound| reading.up_to.iter().find(|(other, _)| *other == bound).map(|(_, count)| *count);
+
+        let snapshot = buckets.read();
+        let up_to = |bound| snapshot.up_to.iter().find(|(other, _)| *other == bound).map(|(_, count)| *count);
         assert_eq!((up_to(0.25), up_to(0.5), up_to(1.0), up_to(10.0)), (Some(1), Some(2), Some(3), Some(3)));
-        assert_eq!((reading.count, reading.sum), (4, 12.000_1));
+        assert_eq!((snapshot.count, snapshot.sum), (4, 12.000_1));
     }
 
     #[test]
-    fn bounds_rise() {
+    fn bucket_bounds_are_sorted() {
         for (name, bounds) in OTHERS.iter().chain([&("seconds", SECONDS)]) {
             assert!(bounds.is_sorted(), "{name}");
         }

@@ -28,11 +28,14 @@ impl Changes {
         let counter = |name, help| registry.counter((name, help), &[]);
         Changes {
             root: Root::server(),
-            puts: counter("etcd_mvcc_put_total", "Keys put, also within transactions."),
-            deletions: counter("etcd_mvcc_delete_total", "Keys deleted, also by the end of a lease."),
+            puts: counter("etcd_mvcc_put_total", "Keys written, including in transactions."),
+            deletions: counter(
+                "etcd_mvcc_delete_total",
+                "Keys deleted, including by lease expiry or revocation.",
+            ),
             delivered: counter("etcd_debugging_mvcc_events_total", "Events sent to watchers of this member."),
-            deeds: KeyEvent::ALL.map(|deed| {
-                let (name, help) = named(deed);
+            deeds: KeyEvent::ALL.map(|key_event| {
+                let (name, help) = named(key_event);
                 counter(name, help)
             }),
         }
@@ -52,15 +55,17 @@ impl Changes {
     fn count(&self, change: &Change) {
         let mut deletions = 0;
         for event in &change.events {
-            let came = !event.place.tombstone;
-            deletions += u64::from(!came);
+            let is_put = !event.place.tombstone;
+            deletions += u64::from(!is_put);
+
             // A new value of an existing key is not an event.
-            if (!came || event.previous == Previous::Nothing)
-                && let Some(deed) = KeyEvent::classify(&self.root, &event.key, came)
+            if (!is_put || event.previous == Previous::Nothing)
+                && let Some(key_event) = KeyEvent::classify(&self.root, &event.key, is_put)
             {
-                self.deeds[deed as usize].increment(1);
+                self.deeds[key_event as usize].increment(1);
             }
         }
+
         let puts = change.events.len() as u64 - deletions;
         if puts > 0 {
             self.puts.increment(puts);
@@ -71,25 +76,19 @@ impl Changes {
     }
 }
 
-fn named(deed: KeyEvent) -> (&'static str, &'static str) {
-    match deed {
+fn named(key_event: KeyEvent) -> (&'static str, &'static str) {
+    match key_event {
         KeyEvent::SessionOpened => ("tenure_sessions_opened_total", "Sessions opened."),
-        KeyEvent::SessionEnded => {
-            ("tenure_sessions_ended_total", "Sessions that were closed, killed, or ran out.")
-        }
-        KeyEvent::LockGranted => ("tenure_lock_grants_total", "Grants of locks, shared ones each."),
-        KeyEvent::LockEnded => {
-            ("tenure_lock_ends_total", "Grants of locks that ended, by release or otherwise.")
-        }
-        KeyEvent::LockQueued => ("tenure_lock_queued_total", "Places taken in locks' queues."),
-        KeyEvent::LeaderElected => ("tenure_election_terms_total", "Terms of elections begun."),
-        KeyEvent::LeaderEnded => ("tenure_election_terms_ended_total", "Terms of elections ended."),
-        KeyEvent::InstanceRegistered => {
-            ("tenure_registry_registered_total", "Instances registered that were not before.")
-        }
-        KeyEvent::InstanceLost => ("tenure_registry_lost_total", "Instances taken for lost."),
+        KeyEvent::SessionEnded => ("tenure_sessions_ended_total", "Sessions closed, killed or expired."),
+        KeyEvent::LockGranted => ("tenure_lock_grants_total", "Lock grants; each shared holder counts once."),
+        KeyEvent::LockEnded => ("tenure_lock_ends_total", "Lock grants ended, by release or otherwise."),
+        KeyEvent::LockQueued => ("tenure_lock_queued_total", "Waiters added to lock queues."),
+        KeyEvent::LeaderElected => ("tenure_election_terms_total", "Election terms started."),
+        KeyEvent::LeaderEnded => ("tenure_election_terms_ended_total", "Election terms ended."),
+        KeyEvent::InstanceRegistered => ("tenure_registry_registered_total", "New instances registered."),
+        KeyEvent::InstanceLost => ("tenure_registry_lost_total", "Instances marked as lost."),
         KeyEvent::InstanceRemoved => {
-            ("tenure_registry_removed_total", "Instances deregistered, or removed after their loss.")
+            ("tenure_registry_removed_total", "Instances deregistered, or removed after being lost.")
         }
     }
 }

@@ -20,17 +20,17 @@ pub struct Leaders {
 impl Leaders {
     pub fn new(registry: &Registry) -> Leaders {
         let changes_seen = registry
-            .counter(("etcd_server_leader_changes_seen_total", "Leaders seen, each in its term."), &[]);
+            .counter(("etcd_server_leader_changes_seen_total", "Leader changes seen by this member."), &[]);
         let handovers = (
             "tenure_leader_handovers_total",
-            "Times that this member gave up the leadership because its disk stalled or no quorum could connect to it.",
+            "Leadership transfers by this member because its disk stalled or a quorum could not connect to it.",
         );
         let unreachable = (
             "tenure_leader_unreachable",
             "Whether this member receives the leader's heartbeats but cannot connect to it.",
         );
         let wait =
-            ("tenure_disk_write_wait_seconds", "Time for which the current write has waited for the disk.");
+            ("tenure_disk_write_wait_seconds", "Time that the current write has been waiting for the disk.");
 
         Leaders {
             changes_seen,
@@ -51,41 +51,42 @@ pub struct Apply {
 }
 
 impl Apply {
-    pub fn new(registry: &Registry, slow: Duration) -> Apply {
+    pub fn new(registry: &Registry, slow_threshold: Duration) -> Apply {
         Apply {
             took: registry.histogram(
                 (
                     "tenure_apply_duration_seconds",
-                    "How long it took to apply the entries at hand, their effects and answers included.",
+                    "Time to apply a batch of entries, including effects and responses.",
                 ),
                 &[],
             ),
-            entries: registry.histogram((BATCH_ENTRIES, "Entries that were applied together."), &[]),
-            slow: Slow::new(slow),
+            entries: registry.histogram((BATCH_ENTRIES, "Entries per applied batch."), &[]),
+            slow: Slow::new(slow_threshold),
             slow_count: registry.counter(
                 (
                     "etcd_server_slow_apply_total",
-                    "Times that applying the entries at hand took longer than --warning-apply-duration.",
+                    "Batches that took longer than --warning-apply-duration to apply.",
                 ),
                 &[],
             ),
         }
     }
 
-    pub fn applied(&self, entries: usize, took: Duration) {
-        self.took.record(took);
+    pub fn applied(&self, entries: usize, elapsed: Duration) {
+        self.took.record(elapsed);
         self.entries.record(entries as f64);
-        if !self.slow.is_slow(took) {
+        if !self.slow.is_slow(elapsed) {
             return;
         }
+
         self.slow_count.increment(1);
-        if let Some(passed_over) = self.slow.turn() {
+        if let Some(suppressed) = self.slow.turn() {
             // Uses etcd's text, which people search for.
             tracing::warn!(
-                ?took,
+                took = ?elapsed,
                 "expected-duration" = ?self.slow.bound(),
                 entries,
-                passed_over,
+                passed_over = suppressed,
                 "apply request took too long"
             );
         }
@@ -108,30 +109,34 @@ pub struct Peer {
 
 impl PeerFamily {
     pub fn new(registry: Arc<Registry>) -> PeerFamily {
-        let unsent_heartbeats = registry.counter(
-            ("etcd_server_heartbeat_send_failures_total", "Heartbeats to any member that were not answered."),
+        let total_failures = registry.counter(
+            (
+                "etcd_server_heartbeat_send_failures_total",
+                "Heartbeats to any peer that received no response.",
+            ),
             &[],
         );
-        PeerFamily { registry, unsent_heartbeats }
+        PeerFamily { registry, unsent_heartbeats: total_failures }
     }
 
     pub fn of(&self, member: u64) -> Peer {
         let name = format!("{member:x}");
-        let to = [("To", name.as_str())];
+        let labels = [("To", name.as_str())];
+
         Peer {
             round_trip: self.registry.histogram(
                 (
                     "etcd_network_peer_round_trip_time_seconds",
-                    "From a heartbeat to its answer; only a leader sends any.",
+                    "Round-trip time of heartbeats to the peer; measured only on the leader.",
                 ),
-                &to,
+                &labels,
             ),
             unanswered: self.registry.counter(
                 (
                     "etcd_network_peer_sent_failures_total",
-                    "Heartbeats to this member that were not answered.",
+                    "Heartbeats to the peer that received no response.",
                 ),
-                &to,
+                &labels,
             ),
             unsent_heartbeats: self.unsent_heartbeats.clone(),
         }
@@ -139,8 +144,8 @@ impl PeerFamily {
 }
 
 impl Peer {
-    pub fn answered(&self, took: Duration) {
-        self.round_trip.record(took);
+    pub fn answered(&self, elapsed: Duration) {
+        self.round_trip.record(elapsed);
     }
 
     pub fn silent(&self) {

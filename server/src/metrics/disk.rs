@@ -21,46 +21,37 @@ pub struct Disk {
 impl Disk {
     pub fn new(registry: &Registry) -> Disk {
         Disk {
-            log_sync: registry.histogram(
-                (
-                    "etcd_disk_wal_fsync_duration_seconds",
-                    "How long it took to make writes to the log durable.",
-                ),
-                &[],
-            ),
+            log_sync: registry
+                .histogram(("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls."), &[]),
             log_write: registry.histogram(
-                (
-                    "etcd_disk_wal_write_duration_seconds",
-                    "How long writes to the log took, without making them durable.",
-                ),
+                ("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, excluding fsync."),
                 &[],
             ),
             log_bytes: registry
-                .counter(("etcd_disk_wal_write_bytes_total", "Bytes written to the log."), &[]),
-            log_batch: registry
-                .histogram((LOG_BATCH_ENTRIES, "Entries that one fsync of the log made durable."), &[]),
+                .counter(("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."), &[]),
+            log_batch: registry.histogram((LOG_BATCH_ENTRIES, "Entries per WAL fsync."), &[]),
             commit: registry.histogram(
                 (
                     "etcd_disk_backend_commit_duration_seconds",
-                    "How long commits to the store took. No request waits for them.",
+                    "Latency of store commits. Requests do not wait for them.",
                 ),
                 &[],
             ),
             store_sync: registry.histogram(
-                ("tenure_store_sync_duration_seconds", "How long the store's fsyncs before snapshots took."),
+                ("tenure_store_sync_duration_seconds", "Latency of the store's fsync before a snapshot."),
                 &[],
             ),
             stalled: registry.counter(
                 (
                     "tenure_store_stalls_total",
-                    "Commits to the store that had to wait, since the disk was behind.",
+                    "Store commits that stalled because the disk could not keep up.",
                 ),
                 &[],
             ),
             reclaim: registry.histogram(
                 (
                     "etcd_disk_backend_defrag_duration_seconds",
-                    "How long it took to give back the disk space of dropped records.",
+                    "Time to reclaim the disk space of deleted records.",
                 ),
                 &[],
             ),
@@ -75,19 +66,19 @@ impl Disk {
         self.log_batch.record(entries as f64);
     }
 
-    pub fn store_committed(&self, took: Duration) {
-        self.commit.record(took);
+    pub fn store_committed(&self, elapsed: Duration) {
+        self.commit.record(elapsed);
     }
 
-    pub fn store_synced(&self, took: Duration) {
-        self.store_sync.record(took);
+    pub fn store_synced(&self, elapsed: Duration) {
+        self.store_sync.record(elapsed);
     }
 
     pub fn store_stalled(&self) {
         self.stalled.increment(1);
     }
 
-    pub fn space_reclaimed(&self, took: Duration) {
-        self.reclaim.record(took);
+    pub fn space_reclaimed(&self, elapsed: Duration) {
+        self.reclaim.record(elapsed);
     }
 }

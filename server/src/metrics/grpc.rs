@@ -66,8 +66,10 @@ pub struct Method {
 impl Grpc {
     /// Creates the metrics. Unary calls slower than `slow` cause a warning.
     pub fn new(registry: &Registry, slow: Duration) -> Grpc {
-        let files = FileDescriptorSet::decode(tenure_proto::DESCRIPTORS).expect("we made these descriptors");
+        let files =
+            FileDescriptorSet::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
         let slow = Arc::new(Slow::new(slow));
+
         let mut methods = HashMap::new();
         for file in files.file.iter().filter(|file| file.package() != OWN_PACKAGE) {
             for service in &file.service {
@@ -101,28 +103,32 @@ impl Method {
         let counter = |name, help| registry.counter((name, help), &labels);
         let handled = |code| {
             let labels = [labels[0], labels[1], labels[2], ("grpc_code", code)];
-            registry.counter(("grpc_server_handled_total", "Calls that ended, by their code."), &labels)
+            registry.counter(("grpc_server_handled_total", "RPCs completed, by status code."), &labels)
         };
-        let prompt = kind.is_unary() && package == PROMPT_PACKAGE;
+        let warns_if_slow = kind.is_unary() && package == PROMPT_PACKAGE;
+
         Method {
             kind,
             path: format!("/{service}/{}", method.name()),
-            slow: prompt.then(|| slow.clone()),
-            started: counter("grpc_server_started_total", "Calls that began."),
+            slow: warns_if_slow.then(|| slow.clone()),
+            started: counter("grpc_server_started_total", "RPCs started."),
             received: counter("grpc_server_msg_received_total", "Messages received."),
             sent: counter("grpc_server_msg_sent_total", "Messages sent."),
             handled: GRPC_CODES.map(handled),
             took: registry.histogram(
-                ("grpc_server_handling_seconds", "How long calls took, streams to their end."),
+                ("grpc_server_handling_seconds", "Duration of RPCs; for streams, until the stream ends."),
                 &labels,
             ),
             also: match (service.as_str(), method.name()) {
                 ("etcdserverpb.KV", "Range") => registry.counter(
-                    ("etcd_mvcc_range_total", "Ranges asked of this member, without those in transactions."),
+                    (
+                        "etcd_mvcc_range_total",
+                        "Range requests received by this member, excluding those in transactions.",
+                    ),
                     &[],
                 ),
                 ("etcdserverpb.KV", "Txn") => {
-                    registry.counter(("etcd_mvcc_txn_total", "Transactions asked of this member."), &[])
+                    registry.counter(("etcd_mvcc_txn_total", "Transactions received by this member."), &[])
                 }
                 _ => Counter::noop(),
             },
@@ -137,16 +143,18 @@ impl Method {
         self.sent.increment(messages);
     }
 
-    fn warn_if_slow(&self, took: Duration, code: usize) {
-        let slow = self.slow.as_deref().filter(|slow| slow.is_slow(took));
-        if let Some((slow, passed_over)) = slow.and_then(|slow| Some((slow, slow.turn()?))) {
+    fn warn_if_slow(&self, elapsed: Duration, code: usize) {
+        if let Some(slow) = &self.slow
+            && slow.is_slow(elapsed)
+            && let Some(suppressed) = slow.turn()
+        {
             // Uses etcd's text, which people search for.
             tracing::warn!(
                 method = self.path,
                 code = GRPC_CODES[code],
-                "time spent" = ?took,
+                "time spent" = ?elapsed,
                 "expected-duration" = ?slow.bound(),
-                passed_over,
+                passed_over = suppressed,
                 "request stats"
             );
         }
@@ -183,9 +191,11 @@ impl Call {
     fn count(&mut self, code: usize) {
         self.ended = true;
         self.method.handled[code].increment(1);
-        let took = self.since.read();
-        self.method.took.record(took);
-        self.method.warn_if_slow(took, code);
+
+        let elapsed = self.since.read();
+        self.method.took.record(elapsed);
+        self.method.warn_if_slow(elapsed, code);
+
         if code == OK && !self.method.kind.answers_many {
             self.method.sent.increment(1);
         }
@@ -207,16 +217,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_stands_there_with_every_code() {
+    fn every_method_has_a_series_for_every_code() {
         let registry = Registry::default();
         let grpc = Grpc::new(&registry, Duration::MAX);
         let put = grpc.method("/etcdserverpb.KV/Put").unwrap();
         assert!(put.kind.is_unary());
         assert!(grpc.method("/tenure.v1.Locks/Acquire").is_some());
         assert!(grpc.method("/tenure.internal.Forwarding/Propose").is_none() && grpc.method("/x").is_none());
+
         Call::begin(put).end(0);
         Call::begin(put).end(99);
         drop(Call::begin(put));
+
         let page = registry.page();
         let labels = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";
         for line in [
@@ -230,6 +242,7 @@ mod tests {
         ] {
             assert!(page.lines().any(|other| other == line), "{line}");
         }
+
         let watch = "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\",grpc_method=\"Watch\"";
         assert!(page.contains(&format!("grpc_server_started_total{{{watch}}} 0")));
     }

@@ -24,21 +24,21 @@ impl Leases {
         let counter = |name, help| registry.counter((name, help), &[]);
         Leases {
             granted: counter("etcd_debugging_lease_granted_total", "Leases granted."),
-            ttl: registry.histogram((TTL, "Times to live of granted leases, seconds."), &[]),
-            gone: counter("etcd_debugging_lease_revoked_total", "Leases that ended, revoked or run out."),
+            ttl: registry.histogram((TTL, "TTL of granted leases in seconds."), &[]),
+            gone: counter("etcd_debugging_lease_revoked_total", "Leases revoked or expired."),
             renewed: counter("etcd_debugging_lease_renewed_total", "Leases renewed by this member as the leader."),
             renewals: counter(
                 "tenure_lease_renewal_rounds_total",
-                "Times that this member as the leader renewed leases, many at once.",
+                "Batches of lease renewals processed by this member as the leader.",
             ),
             expired: counter(
                 "etcd_debugging_server_lease_expired_total",
-                "Leases that ran out while this member led and were removed.",
+                "Expired leases removed by this member as the leader.",
             ),
             lateness: registry.histogram(
                 (
                     LATENESS,
-                    "From the end of a lease's time to its removal, as the leader saw it. 0.2 s of it are granted on purpose.",
+                    "Time from lease expiry to removal, measured on the leader. Includes a grace period of 0.2 s.",
                 ),
                 &[],
             ),

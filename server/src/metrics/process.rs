@@ -1,4 +1,4 @@
-//! Figures of the operating system about this process, with the names that Prometheus' client
+//! Operating system statistics of this process, with the names that Prometheus' client
 //! libraries use. Read when the metrics are requested. Memory and open files come from `/proc` and
 //! stay 0 on systems other than Linux.
 
@@ -19,32 +19,40 @@ impl Process {
     /// Creates the metrics. `started_unix_ms` is the process's start as Unix milliseconds.
     pub fn new(registry: &Registry, started_unix_ms: u64) -> Process {
         let gauge = |name, help| registry.gauge((name, help), &[]);
-        gauge("process_start_time_seconds", "When this process began, seconds since 1970.")
+        gauge("process_start_time_seconds", "Start time of the process in seconds since the Unix epoch.")
             .set(started_unix_ms as f64 / 1_000.0);
+
         Process {
             // By nature a counter, but counters here are integers.
-            cpu: gauge("process_cpu_seconds_total", "Seconds that processors spent on this process."),
-            resident: gauge("process_resident_memory_bytes", "Memory of this process that is in use."),
-            addresses: gauge("process_virtual_memory_bytes", "Memory that this process has addresses for."),
+            cpu: gauge("process_cpu_seconds_total", "User and system CPU time in seconds."),
+            resident: gauge("process_resident_memory_bytes", "Resident memory size in bytes."),
+            addresses: gauge("process_virtual_memory_bytes", "Virtual memory size in bytes."),
             files: ["process_open_fds", "os_fd_used"]
-                .map(|name| gauge(name, "Files and connections that are open.")),
+                .map(|name| gauge(name, "Number of open file descriptors.")),
             files_max: ["process_max_fds", "os_fd_limit"]
-                .map(|name| gauge(name, "Files and connections that may be open.")),
+                .map(|name| gauge(name, "Maximum number of open file descriptors.")),
         }
     }
 
     pub fn read(&self) {
-        let spent = clock_gettime(ClockId::ProcessCPUTime);
-        self.cpu.set(spent.tv_sec as f64 + spent.tv_nsec as f64 / 1e9);
-        if let Some([addresses, resident]) = memory_bytes() {
-            self.addresses.set(addresses);
-            self.resident.set(resident);
+        let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
+        self.cpu.set(cpu_time.tv_sec as f64 + cpu_time.tv_nsec as f64 / 1e9);
+
+        if let Some([virtual_bytes, resident_bytes]) = memory_bytes() {
+            self.addresses.set(virtual_bytes);
+            self.resident.set(resident_bytes);
         }
+
         // Reading the directory opens one more file, which must not be counted.
         let open = std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count().saturating_sub(1));
-        self.files.iter().for_each(|gauge| gauge.set(open as f64));
-        let most = getrlimit(Resource::Nofile).current.map_or(f64::INFINITY, |most| most as f64);
-        self.files_max.iter().for_each(|gauge| gauge.set(most));
+        for gauge in &self.files {
+            gauge.set(open as f64);
+        }
+
+        let limit = getrlimit(Resource::Nofile).current.map_or(f64::INFINITY, |limit| limit as f64);
+        for gauge in &self.files_max {
+            gauge.set(limit);
+        }
     }
 }
 

@@ -57,35 +57,36 @@ impl Number {
 
 impl Registry {
     /// Returns the counter with this name and labels, creating it on the first call.
-    pub fn counter(&self, named: Named, labels: Labels<'_>) -> Counter {
-        match self.number(named, labels, || Number::Counter(Arc::default())) {
-            Number::Counter(number) => Counter::from_arc(number),
-            other => panic!("{} is a {}, not a counter", named.0, other.kind()),
+    pub fn counter(&self, descriptor: Named, labels: Labels<'_>) -> Counter {
+        match self.number(descriptor, labels, || Number::Counter(Arc::default())) {
+            Number::Counter(value) => Counter::from_arc(value),
+            other => panic!("{} is a {}, not a counter", descriptor.0, other.kind()),
         }
     }
 
-    pub fn gauge(&self, named: Named, labels: Labels<'_>) -> Gauge {
-        match self.number(named, labels, || Number::Gauge(Arc::default())) {
-            Number::Gauge(number) => Gauge::from_arc(number),
-            other => panic!("{} is a {}, not a gauge", named.0, other.kind()),
+    pub fn gauge(&self, descriptor: Named, labels: Labels<'_>) -> Gauge {
+        match self.number(descriptor, labels, || Number::Gauge(Arc::default())) {
+            Number::Gauge(value) => Gauge::from_arc(value),
+            other => panic!("{} is a {}, not a gauge", descriptor.0, other.kind()),
         }
     }
 
-    pub fn histogram(&self, named: Named, labels: Labels<'_>) -> Histogram {
-        match self.number(named, labels, || Number::Histogram(Arc::new(Buckets::named(named.0)))) {
+    pub fn histogram(&self, descriptor: Named, labels: Labels<'_>) -> Histogram {
+        match self.number(descriptor, labels, || Number::Histogram(Arc::new(Buckets::named(descriptor.0)))) {
             Number::Histogram(buckets) => Histogram::from_arc(buckets),
-            other => panic!("{} is a {}, not a histogram", named.0, other.kind()),
+            other => panic!("{} is a {}, not a histogram", descriptor.0, other.kind()),
         }
     }
 
-    fn number(&self, (name, help): Named, labels: Labels<'_>, new: impl FnOnce() -> Number) -> Number {
-        let by = labels.iter().map(|(label, value)| (*label, (*value).to_owned())).collect();
+    fn number(&self, (name, help): Named, labels: Labels<'_>, create: impl FnOnce() -> Number) -> Number {
+        let series_key = labels.iter().map(|(label, value)| (*label, (*value).to_owned())).collect();
         let mut families = self.families.lock();
         let family = families.entry(name).or_insert_with(|| Family { help, series: BTreeMap::new() });
-        let series = family.series.entry(by).or_insert_with(|| {
+
+        let series = family.series.entry(series_key).or_insert_with(|| {
             let labels = labels.iter().map(|(label, value)| Label::new(*label, (*value).to_owned()));
             let key = Key::from_parts(name, labels.collect::<Vec<_>>());
-            Series { labels: LabelSet::from_key_and_global(&key, &Default::default()), number: new() }
+            Series { labels: LabelSet::from_key_and_global(&key, &Default::default()), number: create() }
         });
         series.number.clone()
     }
@@ -98,33 +99,34 @@ impl Registry {
             write_help_line(&mut page, name, None, None, family.help);
             let kind = family.series.values().next().map_or("untyped", |series| series.number.kind());
             write_type_line(&mut page, name, None, None, kind);
-            for Series { labels, number } in family.series.values() {
-                write_series(&mut page, name, labels, number);
+            for Series { labels, number: value } in family.series.values() {
+                write_series(&mut page, name, labels, value);
             }
         }
         page
     }
 }
 
-fn write_series(page: &mut String, name: &str, labels: &LabelSet, number: &Number) {
-    const NO_MORE: Option<(&str, &str)> = None;
-    match number {
-        Number::Counter(number) => {
-            write_metric_line(page, name, None, labels, NO_MORE, number.load(Ordering::Relaxed), None);
+fn write_series(page: &mut String, name: &str, labels: &LabelSet, value: &Number) {
+    const NO_EXTRA_LABEL: Option<(&str, &str)> = None;
+    match value {
+        Number::Counter(value) => {
+            write_metric_line(page, name, None, labels, NO_EXTRA_LABEL, value.load(Ordering::Relaxed), None);
         }
         Number::Gauge(bits) => {
             let value = f64::from_bits(bits.load(Ordering::Relaxed));
-            write_metric_line(page, name, None, labels, NO_MORE, value, None);
+            write_metric_line(page, name, None, labels, NO_EXTRA_LABEL, value, None);
         }
         Number::Histogram(buckets) => {
-            let reading = buckets.read();
-            for (bound, count) in reading.up_to {
+            let snapshot = buckets.read();
+            for (bound, count) in snapshot.up_to {
                 write_metric_line(page, name, Some("bucket"), labels, Some(("le", bound)), count, None);
             }
-            let all = Some(("le", "+Inf"));
-            write_metric_line(page, name, Some("bucket"), labels, all, reading.count, None);
-            write_metric_line(page, name, Some("sum"), labels, NO_MORE, reading.sum, None);
-            write_metric_line(page, name, Some("count"), labels, NO_MORE, reading.count, None);
+
+            let infinity = Some(("le", "+Inf"));
+            write_metric_line(page, name, Some("bucket"), labels, infinity, snapshot.count, None);
+            write_metric_line(page, name, Some("sum"), labels, NO_EXTRA_LABEL, snapshot.sum, None);
+            write_metric_line(page, name, Some("count"), labels, NO_EXTRA_LABEL, snapshot.count, None);
         }
     }
 }
@@ -134,15 +136,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_has_every_series_with_its_labels() {
+    fn page_lists_every_series_with_its_labels() {
         let registry = Registry::default();
-        let named = ("tenure_test_total", "What was\ntested.");
-        registry.counter(named, &[("to", "b")]).increment(2);
-        registry.counter(named, &[("to", "a \"quoted\"")]).increment(1);
-        registry.counter(named, &[("to", "b")]).increment(3);
+        let descriptor = ("tenure_test_total", "What was\ntested.");
+        registry.counter(descriptor, &[("to", "b")]).increment(2);
+        registry.counter(descriptor, &[("to", "a \"quoted\"")]).increment(1);
+        registry.counter(descriptor, &[("to", "b")]).increment(3);
         registry.gauge(("tenure_test_bytes", "How much."), &[]).set(1.5);
-        let took = registry.histogram(("tenure_test_seconds", "How long."), &[("to", "b")]);
-        took.record(0.2);
+        let histogram = registry.histogram(("tenure_test_seconds", "How long."), &[("to", "b")]);
+        histogram.record(0.2);
+
         let page = registry.page();
         let expected = "\
             # HELP tenure_test_bytes How much.\n\
@@ -152,6 +155,7 @@ mod tests {
             # TYPE tenure_test_seconds histogram\n\
             tenure_test_seconds_bucket{to=\"b\",le=\"0.00025\"} 0\n";
         assert!(page.starts_with(expected), "{page}");
+
         let end = "\
             tenure_test_seconds_bucket{to=\"b\",le=\"+Inf\"} 1\n\
             tenure_test_seconds_sum{to=\"b\"} 0.2\n\

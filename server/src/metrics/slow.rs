@@ -18,18 +18,18 @@ pub struct Slow {
 }
 
 impl Slow {
-    pub fn new(bound: Duration) -> Slow {
+    pub fn new(threshold: Duration) -> Slow {
         let silent_until_ms = AtomicU64::new(0);
-        let passed_over = AtomicU64::new(0);
-        Slow { bound, since: Stopwatch::start(), silent_until_ms, passed_over }
+        let suppressed = AtomicU64::new(0);
+        Slow { bound: threshold, since: Stopwatch::start(), silent_until_ms, passed_over: suppressed }
     }
 
     pub fn bound(&self) -> Duration {
         self.bound
     }
 
-    pub fn is_slow(&self, took: Duration) -> bool {
-        took > self.bound
+    pub fn is_slow(&self, elapsed: Duration) -> bool {
+        elapsed > self.bound
     }
 
     /// Returns `None` if no line may be written now, otherwise the number of suppressed ones since
@@ -39,10 +39,12 @@ impl Slow {
     }
 
     fn turn_at(&self, now: Duration) -> Option<u64> {
-        let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        let (now, next) = (ms(now), ms(now + PAUSE));
-        let due = |until| (now >= until).then_some(next);
-        match self.silent_until_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, due) {
+        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let now_ms = ms(now);
+        let next_ms = ms(now + PAUSE);
+
+        let advance_if_due = |until_ms| (now_ms >= until_ms).then_some(next_ms);
+        match self.silent_until_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due) {
             Ok(_) => Some(self.passed_over.swap(0, Ordering::Relaxed)),
             Err(_) => {
                 self.passed_over.fetch_add(1, Ordering::Relaxed);
@@ -57,10 +59,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_second_says_how_many_there_were() {
+    fn slow_log_is_rate_limited_and_counts_suppressed_lines() {
         let slow = Slow::new(Duration::from_millis(100));
         assert!(!slow.is_slow(Duration::from_millis(100)) && slow.is_slow(Duration::from_millis(101)));
-        let turns = [0, 1, 999, 1_000, 2_500].map(|ms| slow.turn_at(Duration::from_millis(ms)));
-        assert_eq!(turns, [Some(0), None, None, Some(2), Some(0)]);
+
+        let results = [0, 1, 999, 1_000, 2_500].map(|ms| slow.turn_at(Duration::from_millis(ms)));
+        assert_eq!(results, [Some(0), None, None, Some(2), Some(0)]);
     }
 }

@@ -26,58 +26,54 @@ pub struct Holdings {
 impl Holdings {
     pub fn new(node: &Node, registry: &Registry) -> Holdings {
         let gauge = |name, help| registry.gauge((name, help), &[]);
-        gauge(
-            "etcd_server_quota_backend_bytes",
-            "Size of the data at which writes are refused; 0: no bound.",
-        )
-        .set(node.quota.bytes_max().unwrap_or(0) as f64);
+        gauge("etcd_server_quota_backend_bytes", "Data size at which writes are rejected; 0 means no limit.")
+            .set(node.quota.bytes_max().unwrap_or(0) as f64);
+
         Holdings {
             view: node.view.clone(),
             watches: node.watches.clone(),
-            keys: gauge("etcd_debugging_mvcc_keys_total", "Keys that exist."),
-            revision: gauge("etcd_debugging_mvcc_current_revision", "The revision of the newest change."),
+            keys: gauge("etcd_debugging_mvcc_keys_total", "Number of keys."),
+            revision: gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store."),
             compacted: gauge(
                 "etcd_debugging_mvcc_compact_revision",
                 "The revision up to which history was compacted.",
             ),
             bytes: gauge(
                 "etcd_mvcc_db_total_size_in_bytes",
-                "Size of all records that history still has: what the quota bounds.",
+                "Size of all records, including history. The quota applies to this size.",
             ),
             live_bytes: gauge(
                 "etcd_mvcc_db_total_size_in_use_in_bytes",
-                "Size of the records that are some key's value now.",
+                "Size of the current records, excluding history.",
             ),
             disk_bytes: gauge(
                 "tenure_store_disk_bytes",
-                "Size of the store's tables on disk, and of what is to become tables.",
+                "Size of the store's tables on disk, including data not yet flushed to tables.",
             ),
             unstored_bytes: gauge(
                 "tenure_store_pending_bytes",
-                "Size of what the log has and the store was not given yet.",
+                "Size of logged changes not yet written to the store.",
             ),
-            leases: gauge("tenure_leases", "Leases that exist."),
-            streams: gauge("etcd_debugging_mvcc_watch_stream_total", "Streams of watchers at this member."),
-            watchers: gauge("etcd_debugging_mvcc_watcher_total", "Watchers at this member."),
+            leases: gauge("tenure_leases", "Number of leases."),
+            streams: gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams on this member."),
+            watchers: gauge("etcd_debugging_mvcc_watcher_total", "Watchers on this member."),
             slow: gauge(
                 "etcd_debugging_mvcc_slow_watcher_total",
-                "Watchers that are read history for, since they fell behind or began in the past.",
+                "Watchers catching up from history because they fell behind or started at a past revision.",
             ),
             pending: gauge(
                 "etcd_debugging_mvcc_pending_events_total",
-                "Revisions that wait to be sent to watchers.",
+                "Revisions waiting to be sent to watchers.",
             ),
-            lag: gauge(
-                "tenure_watch_lag_revisions",
-                "How many revisions the watcher that is furthest behind has not been sent yet.",
-            ),
+            lag: gauge("tenure_watch_lag_revisions", "Lag of the slowest watcher in revisions."),
         }
     }
 
     pub fn read(&self) {
-        let figures = self.view.store().figures();
-        self.disk_bytes.set(figures.size_on_disk as f64);
-        self.unstored_bytes.set(figures.pending_bytes as f64);
+        let stats = self.view.store().figures();
+        self.disk_bytes.set(stats.size_on_disk as f64);
+        self.unstored_bytes.set(stats.pending_bytes as f64);
+
         {
             let machine = self.view.machine();
             let size = DatabaseSize::of(&machine);
@@ -88,6 +84,7 @@ impl Holdings {
             self.compacted.set(machine.compacted().0 as f64);
             self.leases.set(machine.leases().len() as f64);
         }
+
         let watches = self.watches.stats();
         self.streams.set(watches.streams as f64);
         self.watchers.set(watches.watchers as f64);

@@ -23,26 +23,25 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn new(node: &Node, own: MemberId, registry: Arc<Registry>, clients: Arc<Traffic>) -> Network {
+    pub fn new(node: &Node, local_id: MemberId, registry: Arc<Registry>, clients: Arc<Traffic>) -> Network {
         let counter = |name, help| registry.counter((name, help), &[]);
         Network {
             view: node.view.clone(),
             peers: node.peers.clone(),
-            own: own.to_string(),
+            own: local_id.to_string(),
             meters: node.meters.clone(),
             received: counter(
                 "etcd_network_client_grpc_received_bytes_total",
-                "Bytes received from clients, all that goes over their connections.",
+                "Bytes received on client connections, including protocol overhead.",
             ),
             sent: counter(
                 "etcd_network_client_grpc_sent_bytes_total",
-                "Bytes sent to clients, all that goes over their connections.",
+                "Bytes sent on client connections, including protocol overhead.",
             ),
-            connections: registry
-                .gauge(("tenure_client_connections", "Connections of clients that are open."), &[]),
+            connections: registry.gauge(("tenure_client_connections", "Open client connections."), &[]),
             refused: counter(
                 "tenure_client_connections_refused_total",
-                "Connections of clients that were closed at once, as the files left are kept for data and members.",
+                "Client connections refused because the remaining file descriptors are reserved for storage and peers.",
             ),
             registry,
             clients,
@@ -54,25 +53,28 @@ impl Network {
         self.sent.absolute(self.clients.sent());
         self.connections.set(self.clients.open() as f64);
         self.refused.absolute(self.clients.refused());
-        let others: Vec<u64> = {
+
+        let members: Vec<u64> = {
             let machine = self.view.machine();
             machine.members().iter().map(|member| member.id).collect()
         };
         let traffic = self.peers.traffic();
-        let nothing = Arc::<Traffic>::default();
-        for member in others.iter().copied().filter(|member| MemberId(*member).to_string() != self.own) {
+        let no_traffic = Arc::<Traffic>::default();
+        for member in members.iter().copied().filter(|member| MemberId(*member).to_string() != self.own) {
             // Creates the member's metrics, even if this member never leads.
             self.meters.peers.of(member);
-            let exchanged = traffic.iter().find(|(other, _)| *other == member);
-            self.read_peer(member, exchanged.map_or(&nothing, |(_, traffic)| traffic), true);
+            let entry = traffic.iter().find(|(other, _)| *other == member);
+            self.read_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), true);
         }
-        for (member, traffic) in traffic.iter().filter(|(member, _)| !others.contains(member)) {
+
+        // Report removed members too.
+        for (member, traffic) in traffic.iter().filter(|(member, _)| !members.contains(member)) {
             self.read_peer(*member, traffic, false);
         }
     }
 
-    /// Reads one member's traffic. `known`: it still belongs to the cluster.
-    fn read_peer(&self, member: u64, traffic: &Traffic, known: bool) {
+    /// Updates the metrics of one peer, which may have left the cluster.
+    fn read_peer(&self, member: u64, traffic: &Traffic, is_member: bool) {
         let name = MemberId(member).to_string();
         let to = [("To", name.as_str())];
         let from = [("From", name.as_str())];
@@ -80,16 +82,14 @@ impl Network {
         let remote = ("Remote", name.as_str());
         let counter = |name, help, labels| self.registry.counter((name, help), labels);
         let gauge = |name, help| self.registry.gauge((name, help), &[local, remote]);
-        counter("etcd_network_peer_sent_bytes_total", "Bytes sent to this member.", &to)
+
+        counter("etcd_network_peer_sent_bytes_total", "Bytes sent to the peer.", &to)
             .absolute(traffic.sent());
-        counter("etcd_network_peer_received_bytes_total", "Bytes received from this member.", &from)
+        counter("etcd_network_peer_received_bytes_total", "Bytes received from the peer.", &from)
             .absolute(traffic.received());
-        gauge("etcd_network_known_peers", "Whether this is a member of the cluster.").set(if known {
-            1.0
-        } else {
-            0.0
-        });
-        gauge("etcd_network_active_peers", "Whether there is a connection with this member.")
-            .set(if traffic.open() > 0 { 1.0 } else { 0.0 });
+        gauge("etcd_network_known_peers", "Whether the peer is a member of the cluster.")
+            .set(f64::from(is_member));
+        gauge("etcd_network_active_peers", "Whether the peer is connected.")
+            .set(f64::from(traffic.open() > 0));
     }
 }

@@ -49,33 +49,36 @@ impl Recipes {
         if self.last.is_some_and(|last| last.since.read() < last.took * REST) {
             return;
         }
-        let since = Stopwatch::start();
+
+        let stopwatch = Stopwatch::start();
         self.gauges.show(&census(&self.view));
-        self.last = Some(Last { since, took: since.read() });
+        self.last = Some(Last { since: stopwatch, took: stopwatch.read() });
     }
 }
 
-/// A key and the place of its record.
+/// A key and the position of its record.
 type Found = (Key, Place, Option<Bytes>);
 
 fn census(view: &View) -> Census {
     let root = Root::server();
-    let (from, to) = root.below(&[]);
-    let interval = Interval::new(&from, &to);
-    let mut taking = CensusBuilder::new(root);
+    let (start, end) = root.below(&[]);
+    let interval = Interval::new(&start, &end);
+
+    let mut builder = CensusBuilder::new(root);
     let mut after: Option<Key> = None;
     loop {
-        let (found, last) = step(view, &interval, after.as_ref());
-        for (key, place, record) in found {
-            taking.take(&key, || {
+        let (records, last) = step(view, &interval, after.as_ref());
+        for (key, record_id, record) in records {
+            builder.take(&key, || {
                 // A record that has been removed meanwhile counts as empty.
-                let record = record.or_else(|| view.store().record(place).ok().flatten())?;
+                let record = record.or_else(|| view.store().record(record_id).ok().flatten())?;
                 Some(KeyValue::decode(record).ok()?.value)
             });
         }
+
         match last {
             Some(last) => after = Some(last),
-            None => return taking.finish(),
+            None => return builder.finish(),
         }
     }
 }
@@ -83,46 +86,49 @@ fn census(view: &View) -> Census {
 /// Returns some existing keys, and the key to continue after if there may be more.
 fn step(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<Found>, Option<Key>) {
     let machine = view.machine();
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     let mut last = None;
-    let mut looked = 0;
+    let mut scanned = 0;
+
     for (key, history) in machine.index().range_after(interval, after).take(KEYS_AT_ONCE) {
-        looked += 1;
+        scanned += 1;
         last = Some(key);
-        let Some(place) = history.at(machine.revision()) else { continue };
-        let newest = Some(history.newest()).filter(|newest| newest.place() == place);
-        found.push((key.clone(), place, newest.and_then(|newest| newest.record.get().cloned())));
+        let Some(record_id) = history.at(machine.revision()) else { continue };
+        let newest = Some(history.newest()).filter(|newest| newest.place() == record_id);
+        records.push((key.clone(), record_id, newest.and_then(|newest| newest.record.get().cloned())));
     }
-    (found, last.filter(|_| looked == KEYS_AT_ONCE).cloned())
+
+    (records, last.filter(|_| scanned == KEYS_AT_ONCE).cloned())
 }
 
 impl Gauges {
     fn new(registry: &Registry) -> Gauges {
         let gauge = |name, help| registry.gauge((name, help), &[]);
         let state = |state: State| {
-            let help = "Instances, by the first of these words that is true of them: lost, stale, maintenance, draining, \
-                        and what they say of their health.";
+            let help = "Registered instances by state: the first that applies of lost, stale, maintenance \
+                        and draining, or else the reported health.";
             registry.gauge(("tenure_registry_instances", help), &[("state", state.word())])
         };
+
         Gauges {
-            sessions: gauge("tenure_sessions", "Sessions that are open."),
+            sessions: gauge("tenure_sessions", "Open sessions."),
             locks: [
-                gauge("tenure_locks", "Locks that somebody holds or waits for, or that are in their delay."),
-                gauge("tenure_lock_holders", "Grants of locks that last, shared ones each."),
-                gauge("tenure_lock_waiters", "Places in locks' queues."),
-                gauge("tenure_locks_contended", "Locks that somebody waits for."),
-                gauge("tenure_lock_queue_length_max", "Places in the longest queue of a lock."),
+                gauge("tenure_locks", "Locks that have holders or waiters, or are in their lock delay."),
+                gauge("tenure_lock_holders", "Current lock holders; each shared holder counts once."),
+                gauge("tenure_lock_waiters", "Waiters in all lock queues."),
+                gauge("tenure_locks_contended", "Locks with at least one waiter."),
+                gauge("tenure_lock_queue_length_max", "Length of the longest lock queue."),
             ],
             elections: [
-                gauge("tenure_elections", "Elections that ever had a leader."),
-                gauge("tenure_elections_led", "Elections that have a leader now."),
-                gauge("tenure_election_candidates", "Candidates of all elections."),
+                gauge("tenure_elections", "Elections that have or once had a leader."),
+                gauge("tenure_elections_led", "Elections that currently have a leader."),
+                gauge("tenure_election_candidates", "Candidates in all elections."),
             ],
             services: [
                 gauge("tenure_registry_services", "Services that have instances or a policy."),
                 gauge(
                     "tenure_registry_protected_services",
-                    "Services that lost so many instances at once that none is taken for lost.",
+                    "Services in protection mode, which keeps instances from being marked as lost after a mass failure.",
                 ),
             ],
             instances: State::ALL.map(state),
@@ -134,6 +140,7 @@ impl Gauges {
         let locks = [locks.known, locks.holders, locks.waiters, locks.contended, locks.longest_queue];
         let elections = [elections.known, elections.led, elections.candidates];
         let services = [registry.services, registry.protected];
+
         self.sessions.set(*sessions as f64);
         let rows: [(&[Gauge], &[u64]); 4] = [
             (&self.locks, &locks),
