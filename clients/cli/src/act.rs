@@ -1,4 +1,4 @@
-//! The verbs by which operators intervene: `break`, `transfer`, `drain`, `undrain`, `deregister` and `kill`.
+//! Operator interventions: `break`, `transfer`, `drain`, `undrain`, `deregister` and `kill`.
 
 use std::time::Duration;
 
@@ -16,23 +16,25 @@ use crate::running::warn;
 use crate::{show, span, whoami};
 
 const BREAK: &str = "\
-Ends the grant of this token and no other, so that nobody breaks what he has not seen: `tenure show NAME` says the token. Its holder is
-told, and cannot write under its guard any more. The next holder waits until it has stopped or its TTL has passed; holders that
-use an older client are not waited for. If you know that it is dead, use --skip-delay, also in a second call.
+Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
+`tenure show NAME` prints the token. The holder is notified, and its guarded writes fail. The next
+holder waits until it has stopped or its TTL has expired, unless it uses an older client. If the
+holder is known to be dead, pass --skip-delay, which also works in a second call.
 
 Examples:
   tenure break jobs/nightly --token 812 --reason 'the host is dead'";
 
 const TRANSFER: &str = "\
-Asks the leader to hand over; when it does, the old term ends and the new one begins in one revision. Without --force a leader that
-does not hand over in time stays. With --force it is deposed, and the successor waits until it has stopped or its TTL has passed.
+Requests a handover from the leader. The old term ends and the new one starts in the same revision.
+A leader that misses the deadline keeps its leadership, unless --force is set: it is then deposed,
+and the successor waits until it has stopped or its TTL has expired.
 
 Examples:
   tenure transfer db/main --to n2
   tenure transfer db/main --to n2 --deadline 60s --force";
 
 const DEREGISTER: &str = "\
-Removes an instance at once. If `tenure register` runs a command for it, that gets SIGTERM.
+Removes an instance immediately. If it runs under `tenure register`, its command receives SIGTERM.
 
 Examples:
   tenure deregister db 10.0.0.9:5432";
@@ -47,19 +49,19 @@ Examples:
 pub struct Break {
     /// Name of the lock
     name: String,
-    /// Fencing token of the grant to end
+    /// Fencing token of the grant to revoke
     #[arg(long, value_name = "TOKEN")]
     token: i64,
-    /// Told to the holder and to those who look
+    /// Reason to report to the holder and to observers
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
-    /// Session in hexadecimal, to choose among shared holders with the same token
+    /// Session ID in hexadecimal, to select among shared holders with the same token
     #[arg(long, value_name = "SESSION", value_parser = crate::lease::id, requires = "owner")]
     session: Option<i64>,
-    /// Likewise, the one with this id
+    /// Owner ID, to select among shared holders with the same token
     #[arg(long, value_name = "ID", requires = "session")]
     owner: Option<String>,
-    /// Start the next holder at once, without waiting for this one to stop or for the lock delay
+    /// Grant the lock immediately, without waiting for the holder to stop or for the lock delay
     #[arg(long)]
     skip_delay: bool,
     #[command(flatten)]
@@ -78,14 +80,13 @@ impl Break {
             owner_id: self.owner.unwrap_or_default(),
         };
         let response = self.endpoints.client()?.operate().break_lock(request).await?;
+
         announce_wait(response.max_wait_s);
-        match response.broken {
-            true => say("broken"),
-            false => {
-                let text =
-                    format!("{} is not held under token {}: it has ended already", self.name, self.token);
-                Err(Failure::failed(text))
-            }
+        if response.broken {
+            say("broken")
+        } else {
+            let text = format!("lock {} is no longer held with token {}", self.name, self.token);
+            Err(Failure::failed(text))
         }
     }
 }
@@ -103,16 +104,17 @@ fn announce_wait(max_wait_s: i64) {
 pub struct Transfer {
     /// Name of the election
     name: String,
-    /// The candidate that is to lead
+    /// ID of the candidate that should become the leader
     #[arg(long, value_name = "ID")]
     to: String,
-    /// Time that the leader has to hand over
-    #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = span::parse)]
+    /// Time limit for the handover
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = span::parse)]
     deadline: Duration,
-    /// Depose a leader that has not handed over by then
+    /// Depose the leader if it misses the deadline
     #[arg(long)]
     force: bool,
-    /// Start the successor at the deadline, without waiting for the deposed leader to stop or for the lock delay
+    /// Start the successor at the deadline, without waiting for the deposed leader to stop or for
+    /// the lock delay
     #[arg(long, requires = "force")]
     skip_delay: bool,
     #[command(flatten)]
@@ -122,6 +124,7 @@ pub struct Transfer {
 impl Transfer {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
+
         // The transfer ID must be unique for each switchover, so it combines this process with the
         // current leader's token.
         let ElectionTerm { token, leader, .. } =
@@ -136,6 +139,7 @@ impl Transfer {
             requested_by: whoami::operator(),
             ..TransferRequest::default()
         };
+
         let mut events = client.operate().transfer(request);
         loop {
             let event = events.next().await?;
@@ -145,10 +149,10 @@ impl Transfer {
                     say("the leader is gone; waiting for the successor")?;
                     if let Some(leader) =
                         leader.as_ref().filter(|leader| leader.acquisition_id != 0 && !self.skip_delay)
-                        && let Ok(found) =
+                        && let Ok(response) =
                             client.operate().session(GetSessionRequest { session: leader.session_id }).await
                     {
-                        announce_wait(found.session.map_or(0, |session| session.ttl));
+                        announce_wait(response.session.map_or(0, |session| session.ttl));
                     }
                 }
                 Phase::Committed => return say(&format!("{} leads, epoch {}", self.to, event.epoch)),
@@ -167,12 +171,14 @@ impl Transfer {
 
 fn why(reason: Reason, to: &str) -> String {
     match reason {
-        Reason::Deadline => "the leader did not hand over in time, and stays; --force deposes it".to_owned(),
-        Reason::TargetGone => format!("{to} does not stand, or cannot be elected"),
-        Reason::Superseded => "somebody else came to lead meanwhile".to_owned(),
-        Reason::Busy => "another transfer is under way".to_owned(),
-        Reason::NoLeader => "nobody leads".to_owned(),
-        Reason::None => "it was given up".to_owned(),
+        Reason::Deadline => {
+            "the leader did not hand over before the deadline; use --force to depose it".to_owned()
+        }
+        Reason::TargetGone => format!("{to} is not an eligible candidate"),
+        Reason::Superseded => "another candidate was elected during the transfer".to_owned(),
+        Reason::Busy => "another transfer is in progress".to_owned(),
+        Reason::NoLeader => "the election has no leader".to_owned(),
+        Reason::None => "the transfer was aborted".to_owned(),
     }
 }
 
@@ -181,7 +187,7 @@ fn why(reason: Reason, to: &str) -> String {
 pub struct Deregister {
     /// Name of the service
     service: String,
-    /// Id of the instance
+    /// ID of the instance
     id: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -199,17 +205,17 @@ impl Deregister {
 #[derive(Args)]
 #[command(after_help = DRAIN)]
 pub struct Drain {
-    /// The service of the instance
+    /// Name of the service
     service: String,
-    /// Id of the instance
+    /// ID of the instance
     id: String,
-    /// Time until remaining work may be cut off
-    #[arg(long, value_name = "SPAN", default_value = "5m", value_parser = span::parse)]
+    /// Grace period for in-flight requests
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = span::parse)]
     deadline: Duration,
-    /// Shown to those who look at the instance
+    /// Reason to display with the instance
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
-    /// Even if fewer are left than the service's policy allows
+    /// Drain even if fewer instances would remain than the service's policy requires
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -218,9 +224,9 @@ pub struct Drain {
 
 #[derive(Args)]
 pub struct Undrain {
-    /// The service of the instance
+    /// Name of the service
     service: String,
-    /// Id of the instance
+    /// ID of the instance
     id: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -250,31 +256,32 @@ async fn set(
     change: Change,
     force: bool,
 ) -> Result<(), Failure> {
-    let text = format!("{id} of {service}");
+    let instance = format!("{id} of {service}");
     let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
-    let reply = endpoints.client()?.operate().set_instance(request).await?;
-    match reply.outcome() {
+    let response = endpoints.client()?.operate().set_instance(request).await?;
+
+    match response.outcome() {
         Set::Set | Set::Unspecified => say("done"),
-        Set::NotRegistered => Err(Failure::failed(format!("there is no instance {text}"))),
+        Set::NotRegistered => Err(Failure::failed(format!("instance {instance} not found"))),
         Set::MinAvailable => {
-            let left = reply.routable;
+            let remaining = response.routable;
             Err(Failure::failed(format!(
-                "only {left} others could be sent work; --force does it nevertheless"
+                "only {remaining} routable instances would remain; use --force to drain anyway"
             )))
         }
-        Set::Changed => Err(Failure::failed(format!("{text} was changed meanwhile; look again"))),
+        Set::Changed => Err(Failure::failed(format!("instance {instance} was modified concurrently; retry"))),
     }
 }
 
 #[derive(Args)]
 pub struct Kill {
-    /// In hexadecimal, as `tenure ls sessions` shows it
+    /// Session ID in hexadecimal, as shown by `tenure ls sessions`
     #[arg(value_parser = crate::lease::id)]
     session: i64,
-    /// Told to those who follow what it held
+    /// Reason to report to observers of the session's grants
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
-    /// Start successors at once, without waiting for the owner to stop or for lock delays
+    /// Start successors immediately, without waiting for the owner to stop or for lock delays
     #[arg(long)]
     skip_delay: bool,
     #[command(flatten)]
@@ -288,10 +295,12 @@ impl Kill {
         let request =
             KillSessionRequest { session, reason, by: whoami::operator(), skip_delay: self.skip_delay };
         let response = self.endpoints.client()?.operate().kill_session(request).await?;
+
         announce_wait(response.max_wait_s);
-        match response.killed {
-            true => say("killed"),
-            false => Err(Failure::failed(format!("there is no session {session:x}"))),
+        if response.killed {
+            say("killed")
+        } else {
+            Err(Failure::failed(format!("session {session:x} not found")))
         }
     }
 }

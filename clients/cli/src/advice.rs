@@ -4,19 +4,18 @@ use clap::Error;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Verbs that do not exist, with advice on what to use instead.
+/// Subcommands that do not exist, with advice on what to use instead.
 const VERBS: &[(&[&str], &str)] = &[
     (
         &["unlock", "release", "resign"],
-        "what `lock` and `elect` hold is given back when their command ends; `tenure break` ends somebody else's lock",
+        "`lock` and `elect` release when their command exits; `tenure break` revokes another client's lock",
     ),
-    (&["status", "health"], "`tenure endpoint status` and `tenure endpoint health` say how members are"),
+    (&["status", "health"], "use `tenure endpoint status` or `tenure endpoint health`"),
     (&["backup", "save", "restore"], "see `tenure snapshot save` and `tenure snapshot restore`"),
-    (&["user", "role", "auth"], "there are no users and roles yet"),
-    (&["version"], "write `tenure --version`; `tenure endpoint status` shows the versions of members"),
+    (&["version"], "use `tenure --version`; `tenure endpoint status` shows the versions of members"),
 ];
 
-/// Verbs that run a command, which follows `--`.
+/// Subcommands that run a command, which follows `--`.
 const RUNNERS: &[&str] = &["lock", "sem", "elect", "register"];
 
 /// Adds a tip to the error if it is one of the likely mistakes.
@@ -28,22 +27,24 @@ pub fn with_tip(mut error: Error) -> Error {
     };
     let argument = text(ContextKind::InvalidArg);
     let usage = text(ContextKind::Usage);
+
     let tip = match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            let verb = text(ContextKind::InvalidSubcommand);
-            let known = VERBS.iter().find(|(verbs, _)| verbs.contains(&verb.as_str()));
+            let subcommand = text(ContextKind::InvalidSubcommand);
+            let known = VERBS.iter().find(|(names, _)| names.contains(&subcommand.as_str()));
             known.map(|(_, tip)| (*tip).to_owned())
         }
-        ErrorKind::UnknownArgument if ["-w", "--write-out"].contains(&argument.as_str()) => Some(
-            "the form of output is chosen with -o, such as -o json; its fields are not those of etcdctl"
-                .into(),
-        ),
+        ErrorKind::UnknownArgument if ["-w", "--write-out"].contains(&argument.as_str()) => {
+            Some("select the output format with -o, such as -o json; the fields differ from etcdctl's".into())
+        }
         ErrorKind::UnknownArgument if !argument.starts_with('-') => {
-            let runner = RUNNERS.iter().find(|verb| usage.contains(&format!("tenure {verb} ")));
-            runner.map(|verb| format!("the command stands behind --: tenure {verb} NAME -- {argument}"))
+            let runner = RUNNERS.iter().find(|subcommand| usage.contains(&format!("tenure {subcommand} ")));
+            runner
+                .map(|subcommand| format!("put the command after --: tenure {subcommand} NAME -- {argument}"))
         }
         _ => None,
     };
+
     if let Some(tip) = tip {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));

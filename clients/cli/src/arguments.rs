@@ -1,63 +1,77 @@
-//! Preprocessing of flag definitions and of the command line: general flags may stand before the
-//! verb, and help texts are wrapped only once, at the terminal's width.
+//! Preprocessing of the command line and its definition: global flags may precede the subcommand,
+//! and help texts are wrapped only once, at the terminal's width.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
+use std::io::Write;
 
 use clap::{ArgMatches, Args, Command};
 
 use crate::advice::with_tip;
 use crate::endpoints::Endpoints;
 
-/// General flags, as `tenure --help` shows them. They are parsed where the verb defines them: see [`verb_first`].
+/// Exit code for invalid arguments, as in clap.
+const USAGE_EXIT_CODE: i32 = 2;
+
+/// Global flags, for display in `tenure --help`. The subcommand parses them; see [`verb_first`].
 #[derive(Args)]
-#[command(next_help_heading = "General options, before or after the command")]
+#[command(next_help_heading = "Global options (before or after the subcommand)")]
 pub struct General {
     #[command(flatten)]
     _endpoints: Endpoints,
-    /// Output format, where the command has a choice
+    /// Output format, for subcommands that support several
     #[arg(short = 'o', long = "output", value_name = "FORMAT")]
     _output: Option<String>,
 }
 
 /// Parses the command line. Exits with a message if it is invalid.
-pub fn parse(command: Command, words: impl Iterator<Item = OsString>) -> ArgMatches {
-    let words = verb_first(&command, words.collect());
-    command.try_get_matches_from(words).unwrap_or_else(|error| with_tip(error).exit())
+pub fn parse(mut command: Command, args: Vec<OsString>) -> ArgMatches {
+    // clap's `arg_required_else_help` would count `TENURE_ENDPOINTS` as an argument.
+    if args.len() <= 1 {
+        let _ = write!(std::io::stderr(), "{}", command.render_help());
+        std::process::exit(USAGE_EXIT_CODE);
+    }
+
+    let args = verb_first(&command, args);
+    command.try_get_matches_from(args).unwrap_or_else(|error| with_tip(error).exit())
 }
 
-/// Moves flags that stand before the verb to the position after it: `--endpoints X get KEY` becomes
-/// `get --endpoints X KEY`.
-fn verb_first(command: &Command, words: Vec<OsString>) -> Vec<OsString> {
-    let mut rest: VecDeque<OsString> = words.iter().cloned().collect();
-    let mut first: Vec<OsString> = rest.pop_front().into_iter().collect();
+/// Moves flags that precede the subcommand to the position after it: `--endpoints X get KEY`
+/// becomes `get --endpoints X KEY`.
+fn verb_first(command: &Command, args: Vec<OsString>) -> Vec<OsString> {
+    let mut rest: VecDeque<OsString> = args.iter().cloned().collect();
+    let mut reordered: Vec<OsString> = rest.pop_front().into_iter().collect();
+
     let mut flags = Vec::new();
-    while let Some(values) = rest.front().and_then(|word| flag(command, &word.to_string_lossy())) {
+    while let Some(values) = rest.front().and_then(|arg| flag(command, &arg.to_string_lossy())) {
         flags.extend(rest.drain(..rest.len().min(1 + values)));
     }
-    let mut verb = command;
-    while let Some(deeper) = rest.front().and_then(|word| verb.find_subcommand(word)) {
-        first.extend(rest.pop_front());
-        verb = deeper;
+
+    let mut subcommand = command;
+    while let Some(nested) = rest.front().and_then(|arg| subcommand.find_subcommand(arg)) {
+        reordered.extend(rest.pop_front());
+        subcommand = nested;
     }
-    if first.len() <= 1 {
-        return words;
+
+    if reordered.len() <= 1 {
+        return args;
     }
-    first.extend(flags.into_iter().chain(rest));
-    first
+    reordered.extend(flags.into_iter().chain(rest));
+    reordered
 }
 
-/// Returns the number of further words that belong to `word`, or `None` if `word` is not a general
+/// Returns the number of further words that belong to `arg`, or `None` if `word` is not a general
 /// flag.
-fn flag(command: &Command, word: &str) -> Option<usize> {
-    let (name, value) = word.split_once('=').map_or((word, false), |(name, _)| (name, true));
+fn flag(command: &Command, arg: &str) -> Option<usize> {
+    let (name, has_value) = arg.split_once('=').map_or((arg, false), |(name, _)| (name, true));
+
     command.get_arguments().find_map(|argument| {
         let long = argument.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long));
         let short = argument.get_short().map(|short| format!("-{short}"));
         match short {
-            _ if long => Some(usize::from(!value)),
-            Some(short) if word == short => Some(1),
-            Some(short) if word.starts_with(&short) => Some(0),
+            _ if long => Some(usize::from(!has_value)),
+            Some(short) if arg == short => Some(1),
+            Some(short) if arg.starts_with(&short) => Some(0),
             _ => None,
         }
     })
@@ -73,17 +87,19 @@ pub fn wrapped_once(command: Command) -> Command {
     command.mut_subcommands(wrapped_once)
 }
 
-/// Fixes the usage line of every verb to the one of its definition. Otherwise the error for a
+/// Fixes the usage line of every subcommand to the one of its definition. Otherwise the error for a
 /// missing argument would show flags as required whose values come from the environment.
 pub fn usage_as_defined(mut command: Command, name: &str) -> Command {
     if !command.has_subcommands() {
         let usage = command.clone().bin_name(name).render_usage().to_string();
         return command.override_usage(usage.trim_start_matches("Usage: ").to_owned());
     }
-    let verbs: Vec<String> = command.get_subcommands().map(|verb| verb.get_name().to_owned()).collect();
-    for verb in verbs {
-        let name = format!("{name} {verb}");
-        command = command.mut_subcommand(verb, |verb| usage_as_defined(verb, &name));
+
+    let subcommands: Vec<String> =
+        command.get_subcommands().map(|subcommand| subcommand.get_name().to_owned()).collect();
+    for subcommand in subcommands {
+        let name = format!("{name} {subcommand}");
+        command = command.mut_subcommand(subcommand, |subcommand| usage_as_defined(subcommand, &name));
     }
     command
 }
@@ -92,14 +108,15 @@ pub fn usage_as_defined(mut command: Command, name: &str) -> Command {
 /// or lists.
 fn paragraphs(text: &str) -> String {
     let mut joined = String::with_capacity(text.len());
-    let mut before = "";
+    let mut previous = "";
+
     for line in text.lines() {
-        let flows = |line: &str| !line.is_empty() && !line.starts_with(' ');
+        let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
         if !joined.is_empty() {
-            joined.push(if flows(before) && flows(line) { ' ' } else { '\n' });
+            joined.push(if is_prose(previous) && is_prose(line) { ' ' } else { '\n' });
         }
         joined.push_str(line);
-        before = line;
+        previous = line;
     }
     joined
 }
@@ -110,14 +127,14 @@ mod tests {
 
     use super::*;
 
-    fn moved(words: &str) -> String {
-        let words = words.split(' ').map(OsString::from).collect();
-        verb_first(&crate::Tenure::command(), words).join(" ".as_ref()).into_string().unwrap_or_default()
+    fn moved(args: &str) -> String {
+        let args = args.split(' ').map(OsString::from).collect();
+        verb_first(&crate::Tenure::command(), args).join(" ".as_ref()).into_string().unwrap_or_default()
     }
 
     #[test]
-    fn general_flags_may_stand_before_the_verb() {
-        for (words, meant) in [
+    fn global_flags_may_precede_the_subcommand() {
+        for (args, expected) in [
             ("tenure --endpoints a:1,b:1 get k", "tenure get --endpoints a:1,b:1 k"),
             ("tenure --endpoints=a:1 -o json lease show 1f", "tenure lease show --endpoints=a:1 -o json 1f"),
             ("tenure -ojson --dial-timeout 5 member list", "tenure member list -ojson --dial-timeout 5"),
@@ -128,12 +145,12 @@ mod tests {
             ("tenure --endpoints", "tenure --endpoints"),
             ("tenure --help", "tenure --help"),
         ] {
-            assert_eq!(moved(words), meant);
+            assert_eq!(moved(args), expected);
         }
     }
 
     #[test]
-    fn lines_of_a_paragraph_become_one() {
+    fn paragraph_lines_are_joined() {
         let text = "One\nsentence.\n\nExamples:\n  a\n  b";
         assert_eq!(paragraphs(text), "One sentence.\n\nExamples:\n  a\n  b");
     }

@@ -19,24 +19,25 @@ pub async fn print(
     // An empty prefix starts at the smallest possible key.
     let mut from = if key.is_empty() { vec![0] } else { key };
     let mut changes: Vec<LastChange> = Vec::new();
+
     loop {
-        let left = if limit > 0 { limit - changes.len() as i64 } else { 0 };
+        let remaining = if limit > 0 { limit - changes.len() as i64 } else { 0 };
         let request =
-            LastChangesRequest { key: from.clone().into(), range_end: end.clone().into(), limit: left };
-        let found = users.last_changes(request).await?;
-        let last = found.changes.last().map(|change| change.key.clone());
-        changes.extend(found.changes);
-        match last.filter(|_| found.more && (limit == 0 || (changes.len() as i64) < limit)) {
+            LastChangesRequest { key: from.clone().into(), range_end: end.clone().into(), limit: remaining };
+        let response = users.last_changes(request).await?;
+
+        let last = response.changes.last().map(|change| change.key.clone());
+        changes.extend(response.changes);
+        match last.filter(|_| response.more && (limit == 0 || (changes.len() as i64) < limit)) {
             Some(last) => from = [&last[..], &[0]].concat(),
             None => break,
         }
     }
+
     if changes.is_empty() && end.is_empty() {
-        return Err(Failure::failed(format!(
-            "there is no key {}, and no history of one",
-            output::text(&from)
-        )));
+        return Err(Failure::failed(format!("key {} not found, and it has no history", output::text(&from))));
     }
+
     let rows = changes.iter().map(row).collect();
     print_all(format, &["KEY", "CHANGE", "REVISION", "USER"], rows, changes.iter().map(to_json).collect())
 }

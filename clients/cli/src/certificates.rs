@@ -1,4 +1,4 @@
-//! TLS to the members: the authorities to trust, and the certificate to present.
+//! Client TLS settings: the trusted CAs and the client certificate.
 
 use std::path::PathBuf;
 
@@ -9,14 +9,15 @@ use crate::failure::Failure;
 
 #[derive(Args)]
 pub struct Certificates {
-    /// Certificates of the authorities to trust, in PEM; addresses without a scheme are then https [default: the system's]
+    /// Trusted CA certificates in PEM; addresses without a scheme then use https [default: system
+    /// trust store]
     #[arg(long, value_name = "FILE", env = "TENURE_CACERT")]
     cacert: Option<PathBuf>,
-    /// Certificate to present to the members
+    /// Client certificate for mTLS
     #[arg(long, value_name = "FILE", env = "TENURE_CERT", requires = "tls-key")]
     cert: Option<PathBuf>,
-    /// Private key of that certificate
-    // The plain name is that of an argument of several verbs.
+    /// Private key of the client certificate
+    // Several subcommands already have an argument with the ID `key`.
     #[arg(id = "tls-key", long = "key", value_name = "FILE", env = "TENURE_KEY", requires = "cert")]
     key: Option<PathBuf>,
 }

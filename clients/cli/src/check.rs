@@ -1,5 +1,5 @@
-//! Health checks of a command that `tenure register` runs. They run beside the command, so the
-//! registry connects to nobody, and a check may be a script.
+//! Health checks for a command under `tenure register`. They run locally, so the registry needs no
+//! connection to the instance and a check may be a script.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,30 +23,31 @@ use crate::span;
 
 /// Maximum size of a script's output, in bytes. The rest is read and dropped.
 const OUTPUT_MAX: usize = 64 << 10;
-/// Runs the first argument as a script and prints its exit code after its output. The process itself
-/// may be reaped elsewhere, see `running/descendants.rs`.
+/// Runs the first argument as a script and prints its exit code after its output. The process
+/// itself may be reaped elsewhere, see `running/descendants.rs`.
 const SCRIPT: &str = r#"(eval "$0") 2>&1; printf '\n%s' "$?""#;
 
-/// Flags that say how to check.
+/// Health check flags.
 #[derive(Args)]
 pub struct Checks {
-    /// Check that it must pass to be sent work: http:/PATH, tcp, grpc, grpc:SERVICE or exec:SCRIPT
+    /// Health check to pass before receiving traffic: http:/PATH, tcp, grpc, grpc:SERVICE or
+    /// exec:SCRIPT
     #[arg(long, value_name = "CHECK")]
     check: Option<Check>,
-    /// Time between two checks
-    #[arg(long, value_name = "SPAN", default_value = "5s", value_parser = span::parse, requires = "check")]
+    /// Interval between health checks
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = span::parse, requires = "check")]
     every: Duration,
-    /// After how long a check without an answer has failed
-    #[arg(long, value_name = "SPAN", default_value = "2s", value_parser = span::parse, requires = "check")]
+    /// Timeout of a health check
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = span::parse, requires = "check")]
     check_timeout: Duration,
-    /// Checks that must fail in a row before it is sent no more work
+    /// Consecutive failed checks after which the instance stops receiving traffic
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..), requires = "check")]
     check_failures: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Check {
-    /// Ask the command at its address.
+    /// Probes the command's address.
     Ask(Question),
     /// Exit code 0 passes, and 1 is a warning, as in Consul.
     Exec { script: String },
@@ -60,18 +61,19 @@ impl FromStr for Check {
             Some(script) if !script.trim().is_empty() => Ok(Check::Exec { script: script.to_owned() }),
             _ => tenure_health::parse(text)
                 .map(Check::Ask)
-                .ok_or_else(|| "write http:/healthz, tcp, grpc, grpc:SERVICE or exec:SCRIPT".into()),
+                .ok_or_else(|| "expected http:/healthz, tcp, grpc, grpc:SERVICE or exec:SCRIPT".into()),
         }
     }
 }
 
 impl Checks {
-    /// Has the command at this address checked, if the flags say so.
+    /// Attaches the configured health check, if any, to the instance.
     pub fn apply(&self, instance: Instance, host: &str, port: u16) -> Instance {
         let Some(check) = self.check.clone() else { return instance };
         let times =
             CheckTimes { every: self.every, timeout: self.check_timeout, failures: self.check_failures };
         let host = host.to_owned();
+
         instance.check(times, move || {
             let check = check.clone();
             let host = host.clone();
@@ -85,17 +87,17 @@ impl Checks {
 
 impl Check {
     async fn ask(&self, host: &str, port: u16) -> Verdict {
-        let asked = match self {
-            Check::Ask(question) => match lookup_host((host, port)).await {
-                Ok(found) => {
-                    let addresses: Vec<SocketAddr> = found.collect();
-                    Ok(tenure_health::ask(question, host, &addresses).await)
+        let result = match self {
+            Check::Ask(probe) => match lookup_host((host, port)).await {
+                Ok(resolved) => {
+                    let addresses: Vec<SocketAddr> = resolved.collect();
+                    Ok(tenure_health::ask(probe, host, &addresses).await)
                 }
                 Err(error) => Err(error),
             },
             Check::Exec { script } => run_script(script).await,
         };
-        asked.unwrap_or_else(Verdict::critical)
+        result.unwrap_or_else(Verdict::critical)
     }
 }
 
@@ -107,13 +109,14 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
     let _group = Group(Pid::from_child(&command.spawn()?));
     // The parent's end of the pipe is in the command.
     drop(command);
+
     let mut output = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
     let mut text = Vec::new();
-    let mut piece = [0; 4 << 10];
+    let mut chunk = [0; 4 << 10];
     loop {
-        match output.read(&mut piece).await? {
+        match output.read(&mut chunk).await? {
             0 => return Ok(script_verdict(&String::from_utf8_lossy(&text))),
-            count => text.extend_from_slice(&piece[..count]),
+            count => text.extend_from_slice(&chunk[..count]),
         }
         // The exit code comes last.
         text.drain(..text.len().saturating_sub(OUTPUT_MAX));
@@ -131,9 +134,10 @@ impl Drop for Group {
 }
 
 fn script_verdict(output: &str) -> Verdict {
-    let (said, code) = output.rsplit_once('\n').unwrap_or_default();
-    let last = said.trim_end().lines().last().unwrap_or_default();
-    let reason = if last.is_empty() { format!("exit code {code}") } else { last.to_owned() };
+    let (printed, code) = output.rsplit_once('\n').unwrap_or_default();
+    let last_line = printed.trim_end().lines().last().unwrap_or_default();
+    let reason = if last_line.is_empty() { format!("exit code {code}") } else { last_line.to_owned() };
+
     match code {
         "0" => Verdict::PASSING,
         "1" => Verdict { health: Health::Warning, reason },
@@ -148,16 +152,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checks_are_read_as_they_are_documented() {
+    fn documented_check_syntax_parses() {
         assert_eq!("tcp".parse(), Ok(Check::Ask(Question::Tcp(true))));
         assert_eq!("exec:a: b".parse(), Ok(Check::Exec { script: "a: b".into() }));
-        for wrong in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
-            assert!(wrong.parse::<Check>().is_err(), "{wrong}");
+        for invalid in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
+            assert!(invalid.parse::<Check>().is_err(), "{invalid}");
         }
     }
 
     #[tokio::test]
-    async fn a_script_says_how_it_is_and_why() {
+    async fn script_exit_code_and_output_set_the_health() {
         let verdict = async |script: &str| run_script(script).await.unwrap();
         assert_eq!(verdict("exit 0").await, Verdict::PASSING);
         let warning = Verdict { health: Health::Warning, reason: "disk 91 %".into() };

@@ -1,6 +1,6 @@
-//! The verb `cluster`, which runs several members as processes on one machine until Ctrl-C. It is
-//! meant for experiments and manual tests. Members that die are not restarted, so that the effect
-//! can be observed. The data is kept for the next run.
+//! The subcommand `cluster`, which runs several members as processes on one machine until Ctrl-C.
+//! It is meant for experiments and manual tests. Members that die are not restarted, so that the
+//! effect can be observed. The data is kept for the next run.
 
 mod member;
 
@@ -46,13 +46,14 @@ pub struct Cluster {
     /// Directory for the members' data, which is kept for the next start
     #[arg(long, value_name = "DIR", default_value = "tenure-cluster")]
     dir: PathBuf,
-    /// The first member's client port; those of the others are 10, 20, ... higher, each peer port one above its client port
+    /// Client port of the first member; each further member adds 10, and the peer port is the
+    /// client port plus 1
     #[arg(long, value_name = "PORT", default_value_t = 2379, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     client_port: u16,
-    /// The server's program [default: next to this one, else in PATH]
+    /// Path of the server binary [default: next to this binary, or in PATH]
     #[arg(long, value_name = "PROGRAM")]
     tenured: Option<PathBuf>,
-    /// More flags for every member
+    /// Additional flags for every member
     #[arg(last = true, value_name = "FLAGS")]
     flags: Vec<String>,
 }
@@ -62,12 +63,15 @@ impl Cluster {
         let mut signals = Signals::listen()?;
         self.data_must_fit()?;
         self.ports_must_be_free()?;
-        let (tell, mut news) = mpsc::channel(NEWS_MAX);
+
+        let (sender, mut events) = mpsc::channel(NEWS_MAX);
         let mut members = BTreeMap::new();
         for number in 0..self.members {
-            let member = Member::start(&self.program(), &name(number), self.arguments(number), tell.clone())?;
+            let member =
+                Member::start(&self.program(), &name(number), self.arguments(number), sender.clone())?;
             members.insert(name(number), member);
         }
+
         let mut running = Running { members, colours: std::io::stdout().is_terminal() };
         let ready = all_serve(self.endpoints());
         tokio::pin!(ready);
@@ -77,17 +81,17 @@ impl Cluster {
                 biased;
                 signal = signals.next() => {
                     let name = signals::name(signal);
-                    say(&format!("received {name}: stopping the members; once more to kill them"))?;
-                    return running.stop(&mut signals, &mut news).await;
+                    say(&format!("received {name}: stopping the members; repeat the signal to kill them"))?;
+                    return running.stop(&mut signals, &mut events).await;
                 }
-                Some(news) = news.recv() => running.hear(news)?,
+                Some(event) = events.recv() => running.hear(event)?,
                 () = &mut ready, if !announced => {
                     announced = true;
                     self.announce()?;
                 }
             }
             if running.members.is_empty() {
-                return Err(Failure::failed("all members have ended; their last lines say why"));
+                return Err(Failure::failed("all members have exited; see their logs above"));
             }
         }
     }
@@ -98,9 +102,11 @@ impl Cluster {
         let dir = self.dir.display();
         if data_dir::identity_at(&self.dir).map_err(Failure::failed)?.is_some() {
             return Err(Failure::failed(format!(
-                "{dir} is the data directory of a single member; start that with `tenured --data-dir {dir}`, or choose another --dir"
+                "{dir} is the data directory of a single member; start that with `tenured --data-dir \
+                 {dir}`, or choose another --dir"
             )));
         }
+
         let expected: BTreeSet<String> = (0..self.members).map(|number| self.peer_url(number)).collect();
         for number in 0..MEMBERS_MAX {
             let identity = data_dir::identity_at(&self.dir.join(name(number))).map_err(Failure::failed)?;
@@ -108,7 +114,7 @@ impl Cluster {
             let found: BTreeSet<String> = identity.first_members.into_values().flatten().collect();
             if found != expected {
                 return Err(Failure::failed(format!(
-                    "{dir} has the data of another cluster: {}; choose another --dir for a new one",
+                    "{dir} contains the data of another cluster: {}; choose another --dir for a new one",
                     again(&found, &self.dir)
                 )));
             }
@@ -123,7 +129,7 @@ impl Cluster {
             (0..self.members).flat_map(|number| [self.client_port(number), self.client_port(number) + 1])
         {
             if let Err(error) = std::net::TcpListener::bind(("127.0.0.1", port)) {
-                let text = format!("port {port} cannot be had: {error}; choose another --client-port");
+                let text = format!("cannot bind port {port}: {error}; choose another --client-port");
                 return Err(Failure::failed(text));
             }
         }
@@ -162,6 +168,7 @@ impl Cluster {
         let members: Vec<String> =
             (0..self.members).map(|other| format!("{}={}", name(other), self.peer_url(other))).collect();
         let data_dir = self.dir.join(name(number)).display().to_string();
+
         let flags = [
             ("--name", name(number)),
             ("--data-dir", data_dir),
@@ -172,6 +179,7 @@ impl Cluster {
             ("--initial-cluster", members.join(",")),
             ("--log-format", "console".into()),
         ];
+
         let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
         flags.chain(self.flags.iter().cloned()).collect()
     }
@@ -184,6 +192,7 @@ impl Cluster {
             1 => "One member serves; its".to_owned(),
             members => format!("{members} members serve; their"),
         };
+
         say(&format!(
             "\n{members} data is in {}. Try, in another terminal:\n\n  \
              export TENURE_ENDPOINTS={endpoints}\n  \
@@ -191,7 +200,7 @@ impl Cluster {
              tenure lock jobs/nightly -- sleep 60\n  \
              tenure snapshot save backup.db\n  \
              etcdctl --endpoints $TENURE_ENDPOINTS put hello world\n\n\
-             Ctrl-C stops all that runs here.\n",
+             Ctrl-C stops the cluster.\n",
             self.dir.display()
         ))
     }
@@ -204,42 +213,53 @@ struct Running {
 }
 
 impl Running {
-    fn hear(&mut self, news: News) -> Result<(), Failure> {
-        match news {
+    fn hear(&mut self, event: News) -> Result<(), Failure> {
+        match event {
             News::Line { member, line } => {
                 let number = member.trim_start_matches('m').parse::<u8>().unwrap_or(0);
-                match self.colours {
-                    true => say(&format!("\x1b[{}m{member} |\x1b[0m {line}", 31 + number % 6)),
-                    false => say(&format!("{member} | {line}")),
+                if self.colours {
+                    say(&format!("\x1b[{}m{member} |\x1b[0m {line}", 31 + number % 6))
+                } else {
+                    say(&format!("{member} | {line}"))
                 }
             }
-            News::Ended { member, end: End(how) } => {
+            News::Ended { member, end: End(status) } => {
                 self.members.remove(&member);
-                say(&format!("{member} ended: {how}"))
+                say(&format!("{member} ended: {status}"))
             }
         }
     }
 
     /// Asks all members to stop and waits for them. Kills the remaining ones on a second signal or
     /// after the time limit.
-    async fn stop(&mut self, signals: &mut Signals, news: &mut mpsc::Receiver<News>) -> Result<(), Failure> {
-        self.members.values().for_each(Member::ask_to_stop);
-        let bound = tokio::time::sleep(STOP_MAX);
-        tokio::pin!(bound);
+    async fn stop(
+        &mut self,
+        signals: &mut Signals,
+        events: &mut mpsc::Receiver<News>,
+    ) -> Result<(), Failure> {
+        for member in self.members.values() {
+            member.ask_to_stop();
+        }
+        let timeout = tokio::time::sleep(STOP_MAX);
+        tokio::pin!(timeout);
         let mut killed = false;
+
         while !self.members.is_empty() {
             tokio::select! {
                 biased;
-                Some(news) = news.recv() => self.hear(news)?,
+                Some(event) = events.recv() => self.hear(event)?,
                 _ = signals.next(), if !killed => killed = self.kill(),
-                () = &mut bound, if !killed => killed = self.kill(),
+                () = &mut timeout, if !killed => killed = self.kill(),
             }
         }
+
         if killed { Err(Failure::failed("some members had to be killed")) } else { Ok(()) }
     }
 
     fn kill(&self) -> bool {
-        self.members.values().for_each(Member::kill);
+        for member in self.members.values() {
+            member.kill();
+        }
         true
     }
 }
@@ -249,7 +269,7 @@ fn again(peer_urls: &BTreeSet<String>, dir: &Path) -> String {
     let ports = peer_urls.iter().filter_map(|url| url.rsplit_once(':')?.1.parse::<u16>().ok());
     match ports.min() {
         Some(first) => format!(
-            "go on with it by `tenure cluster --dir {} --members {} --client-port {}`",
+            "restart it with `tenure cluster --dir {} --members {} --client-port {}`",
             dir.display(),
             peer_urls.len(),
             first.saturating_sub(1)

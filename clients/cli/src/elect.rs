@@ -1,4 +1,4 @@
-//! The verb `elect`, which runs a command while this process is the leader.
+//! The subcommand `elect`, which runs a command while this process is the leader.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -15,13 +15,14 @@ use crate::signals::{self, Signals};
 use crate::{span, whoami};
 
 const EXAMPLES: &str = "\
-Stands for election, and runs the command once it leads. The command finds in its environment what `tenure lock --help` says, and
-TENURE_EPOCH. It gets SIGTERM when the lead is lost, or when an operator wants another to lead (`tenure transfer`); the lead is
-handed over when it has ended.
+Campaigns in the election and runs the command once elected. The command receives TENURE_EPOCH and
+the environment variables listed in `tenure lock --help`. It receives SIGTERM when the leadership is
+lost or an operator runs `tenure transfer`. The leadership is handed over after the command exits.
 
-Exit codes: the command's own; 75 --wait passed or a signal came before it was elected;
-76 the lead was lost while the command ran; 77 no member answered, there was no leader of the cluster, or it refused;
-126, 127 the command cannot be run, or is not there. With 75, 77, 126 and 127 it was not run.
+Exit codes: that of the command; 75 --wait expired or a signal arrived before the election; 76 the
+leadership was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
+the request; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
+command was not run.
 
 Examples:
   tenure elect db/main --value 10.0.0.1:5432 -- ./serve.sh
@@ -30,24 +31,24 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Elect {
-    /// The election's name
+    /// Name of the election
     name: String,
-    /// Unique among the candidates [default: this host's name]
+    /// Candidate ID, unique within the election [default: hostname]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
     /// Value that the leader publishes, for example its address
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     value: String,
-    /// Greater is preferred
+    /// Candidate priority; higher values are preferred
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
     /// Maximum time to wait for the election [default: unlimited]
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     wait: Option<Duration>,
-    /// TTL of the session: others wait this long if this machine dies
-    #[arg(long, value_name = "SPAN", default_value = "15s", value_parser = span::ttl)]
+    /// Session TTL: the failover delay if this machine dies
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = span::ttl)]
     ttl: Duration,
-    /// Leave running what CMD started in the background, such as a daemon; it is stopped otherwise
+    /// Do not stop the background processes of CMD, such as daemons, when it exits
     #[arg(long)]
     keep_background: bool,
     #[command(flatten)]
@@ -70,14 +71,16 @@ impl Elect {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
         let session = open(&client, self.ttl, labels.clone(), &self.name).await?;
+
         let id = self.id.clone().unwrap_or_else(whoami::host);
         let candidate =
             client.election(&self.name).candidate(id).session(&session).nested_in(outer_sessions());
         let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
+
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
-        warn(&format!("standing for {}; `tenure why {}` says who leads", self.name, self.name));
+        warn(&format!("campaigning in {}; `tenure why {}` shows the current leader", self.name, self.name));
         let progress = Progress::default();
-        let ended = {
+        let result = {
             let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
                 progress.elected.set(true);
                 progress.ended.set(Some(self.lead(term).await));
@@ -85,25 +88,26 @@ impl Elect {
             let mut campaign = std::pin::pin!(campaign);
             loop {
                 tokio::select! {
-                    ended = &mut campaign => break ended,
+                    result = &mut campaign => break result,
                     signal = signals.next() => {
                         let name = signals::name(signal);
                         // While the command runs, `Running` passes the signal on to it, and this
                         // loop waits for its end.
                         if !progress.elected.get() {
                             close(&session).await;
-                            return Err(Failure::not_acquired(format!("received {name} before it was elected")));
+                            return Err(Failure::not_acquired(format!("received {name} before being elected")));
                         }
-                        if let Some(ended) = progress.ended.take() {
-                            warn(&format!("received {name}: the lead is free when its session runs out"));
-                            return ended;
+                        if let Some(result) = progress.ended.take() {
+                            warn(&format!("received {name}: the leadership ends when the session expires"));
+                            return result;
                         }
                     }
                 }
             }
         };
+
         close(&session).await;
-        match (progress.ended.take(), ended) {
+        match (progress.ended.take(), result) {
             (Some(code), _) => code,
             (None, Err(error)) if progress.elected.get() => Err(Failure::lost(error)),
             (None, Err(error)) => Err(not_granted(error, self.wait.is_some())),
@@ -117,13 +121,14 @@ impl Elect {
         let mut environment = environment(&term, &self.endpoints);
         environment.push(("TENURE_EPOCH", term.epoch().to_string()));
         warn(&format!("leading {}, epoch {}, token {}", term.name(), term.epoch(), term.token()));
+
         let running = Running::start(Work {
             command: self.command.clone(),
             environment,
             held: Some(Held::clone(&term)),
             keep_background: self.keep_background,
         })?;
-        let request = async { format!("{} is to take over", term.handover().await.to_candidate_id) };
+        let request = async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
         running.end(lost(&term), request).await
     }
 }

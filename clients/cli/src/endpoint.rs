@@ -1,4 +1,4 @@
-//! The noun `endpoint`, with verbs that ask individual members for their state.
+//! The `endpoint` subcommands, which query the state of individual members.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 
 const HEALTH: &str = "\
-A member is healthy if it can read through a quorum and no alarm is raised. Of a learner, which may not read so, it is \
-enough that it knows the leader.
+A member is healthy if it can serve a linearizable read and no alarm is active. A learner cannot
+serve such reads and only needs to know the leader.
 
-Exits with 1 if a member is not healthy, with 3 if one does not answer.
+Exits with 1 if a member is unhealthy, and with 3 if one is unreachable.
 
 Examples:
   tenure endpoint health
@@ -25,17 +25,17 @@ const HEALTH_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub enum Endpoint {
-    /// Show how each member is; exits with 3 if one does not answer
+    /// Show the status of each member; exits with 3 if one is unreachable
     Status(Which),
-    /// Check whether each member can serve
+    /// Check whether each member can serve requests
     #[command(after_help = HEALTH)]
     Health(Which),
 }
 
-/// The members to look at.
+/// The members to query.
 #[derive(Args)]
 pub struct Which {
-    /// All members of the cluster, not only those that --endpoints names
+    /// Query all cluster members, not only those in --endpoints
     #[arg(long)]
     cluster: bool,
     /// Output format
@@ -48,26 +48,27 @@ pub struct Which {
 impl Endpoint {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
-            Endpoint::Status(which) => which.status().await,
-            Endpoint::Health(which) => which.health().await,
+            Endpoint::Status(args) => args.status().await,
+            Endpoint::Health(args) => args.health().await,
         }
     }
 }
 
 impl Which {
     async fn client(&self) -> Result<Client, Failure> {
-        let named = self.endpoints.client()?;
-        if self.cluster { everybody(&named, &self.endpoints).await } else { Ok(named) }
+        let client = self.endpoints.client()?;
+        if self.cluster { everybody(&client, &self.endpoints).await } else { Ok(client) }
     }
 
     async fn status(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
-        let silent = statuses.iter().filter(|member| member.status.is_err());
-        let silent: Vec<&str> = silent.map(|member| member.address.as_str()).collect();
-        let head = &["ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "ERRORS"];
+        let unreachable = statuses.iter().filter(|member| member.status.is_err());
+        let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
+
+        let header = &["ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "ERRORS"];
         let (rows, json) = statuses.iter().map(status).unzip();
-        output::print_all(self.output, head, rows, Value::Array(json))?;
-        answered(&silent)
+        output::print_all(self.output, header, rows, Value::Array(json))?;
+        answered(&unreachable)
     }
 
     async fn health(&self) -> Result<(), Failure> {
@@ -79,36 +80,43 @@ impl Which {
             self.endpoints.with_login(client)
         };
         let clients: Vec<Client> = statuses.iter().map(client).collect::<Result<_, _>>()?;
-        let checks = statuses.iter().zip(clients).map(|(member, alone)| Health::check(member, alone));
+
+        let checks =
+            statuses.iter().zip(clients).map(|(member, member_client)| Health::check(member, member_client));
         let checks = futures::future::join_all(checks).await;
+
         let rows = checks.iter().map(|check| {
             let healthy = if check.error.is_none() { "yes" } else { "no" };
-            let took = format!("{:.1} ms", check.took.as_secs_f64() * 1e3);
-            vec![check.address.to_owned(), healthy.into(), took, check.error.clone().unwrap_or_default()]
+            let elapsed = format!("{:.1} ms", check.took.as_secs_f64() * 1e3);
+            vec![check.address.to_owned(), healthy.into(), elapsed, check.error.clone().unwrap_or_default()]
         });
         let json = checks.iter().map(|check| {
-            let took_ms = check.took.as_secs_f64() * 1e3;
-            json!({ "endpoint": check.address, "health": check.error.is_none(), "tookMs": took_ms, "error": check.error })
+            let elapsed_ms = check.took.as_secs_f64() * 1e3;
+            json!({ "endpoint": check.address, "health": check.error.is_none(), "tookMs": elapsed_ms, "error": check.error })
         });
-        let head = &["ENDPOINT", "HEALTHY", "TOOK", "ERROR"];
-        output::print_all(self.output, head, rows.collect(), json.collect())?;
-        let named = |answers: bool| {
-            let those = checks.iter().filter(|check| check.error.is_some() && check.answers == answers);
-            those.map(|check| check.address).collect::<Vec<_>>()
+        let header = &["ENDPOINT", "HEALTHY", "TOOK", "ERROR"];
+        output::print_all(self.output, header, rows.collect(), json.collect())?;
+
+        let failed_addresses = |reachable: bool| {
+            let failed = checks.iter().filter(|check| check.error.is_some() && check.answers == reachable);
+            failed.map(|check| check.address).collect::<Vec<_>>()
         };
-        answered(&named(false))?;
-        match named(true) {
-            ill if ill.is_empty() => Ok(()),
-            ill => Err(Failure::failed(format!("not healthy: {}", ill.join(", ")))),
+        answered(&failed_addresses(false))?;
+
+        let unhealthy = failed_addresses(true);
+        if !unhealthy.is_empty() {
+            return Err(Failure::failed(format!("not healthy: {}", unhealthy.join(", "))));
         }
+        Ok(())
     }
 }
 
 /// Returns an error if any member did not answer.
-fn answered(silent: &[&str]) -> Result<(), Failure> {
-    match silent.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::unreachable(format!("no answer from {}", silent.join(", ")))),
+fn answered(unreachable: &[&str]) -> Result<(), Failure> {
+    if unreachable.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::unreachable(format!("no response from {}", unreachable.join(", "))))
     }
 }
 
@@ -125,18 +133,20 @@ fn status(member: &MemberStatus) -> (Vec<String>, Value) {
         let row = vec![member.address.clone(), "does not answer".into()];
         return (row, json!({ "endpoint": member.address, "answers": false }));
     };
-    let own = status.header.as_ref().map_or(0, |header| header.member_id);
+
+    let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
     let role = match (status.leader, status.is_learner) {
         (0, _) => "no leader",
-        (leader, _) if leader == own => "leader",
+        (leader, _) if leader == member_id => "leader",
         (_, true) => "learner",
         (_, false) => "follower",
     };
     let revision = status.header.as_ref().map_or(0, |header| header.revision);
     let size = u64::try_from(status.db_size).unwrap_or_default();
+
     let row = vec![
         member.address.clone(),
-        format!("{own:x}"),
+        format!("{member_id:x}"),
         role.into(),
         status.version.clone(),
         revision.to_string(),
@@ -145,10 +155,11 @@ fn status(member: &MemberStatus) -> (Vec<String>, Value) {
         status.raft_applied_index.to_string(),
         status.errors.join("; "),
     ];
+
     let json = json!({
         "endpoint": member.address,
         "answers": true,
-        "member": format!("{own:x}"),
+        "member": format!("{member_id:x}"),
         "role": role,
         "version": status.version,
         "revision": revision,
@@ -170,20 +181,21 @@ struct Health<'a> {
 }
 
 impl Health<'_> {
-    async fn check(member: &MemberStatus, alone: Client) -> Health<'_> {
-        let began = Instant::now();
+    async fn check(member: &MemberStatus, member_client: Client) -> Health<'_> {
+        let started = Instant::now();
         let error = match &member.status {
             Err(error) => Some(error.to_string()),
             Ok(status) if !status.errors.is_empty() => Some(status.errors.join("; ")),
             Ok(status) if status.is_learner => {
                 (status.leader == 0).then(|| "it knows of no leader".to_owned())
             }
-            Ok(_) => match alone.kv().get("health").count_only().await {
-                // As for etcdctl, a member that judges permissions is healthy.
+            Ok(_) => match member_client.kv().get("health").count_only().await {
+                // As for etcdctl, a member that checks permissions is healthy.
                 Err(Error::Refused { text, .. }) if text.ends_with("permission denied") => None,
-                answer => answer.err().map(|error| error.to_string()),
+                result => result.err().map(|error| error.to_string()),
             },
         };
-        Health { address: &member.address, answers: member.status.is_ok(), took: began.elapsed(), error }
+
+        Health { address: &member.address, answers: member.status.is_ok(), took: started.elapsed(), error }
     }
 }

@@ -1,4 +1,4 @@
-//! Addresses of the members to contact, and the error messages if none answers.
+//! Addresses of the members to contact, and the error messages if none responds.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -20,14 +20,15 @@ static CLIENT: OnceLock<Client> = OnceLock::new();
 
 /// The end of a server's message, and what to do about it.
 const ADVICE: &[(&str, &str)] = &[
-    ("etcdserver: permission denied", "`tenure whoami` shows what this user may do"),
-    ("etcdserver: user name is empty", "the cluster asks for logins: give --user, or --cert and --key"),
+    ("etcdserver: permission denied", "`tenure whoami` shows this user's permissions"),
+    ("etcdserver: user name is empty", "authentication is enabled: pass --user, or --cert and --key"),
 ];
 
-/// The members to ask.
+/// Connection flags.
 #[derive(Args)]
 pub struct Endpoints {
-    /// Members' client addresses, separated by commas; the first that answers is asked. Without a port 2379 is meant
+    /// Comma-separated client addresses of members; the first reachable one is used. The default
+    /// port is 2379
     #[arg(
         long,
         value_name = "HOST[:PORT],...",
@@ -36,7 +37,7 @@ pub struct Endpoints {
         default_value = "127.0.0.1:2379"
     )]
     endpoints: Vec<String>,
-    /// Maximum time for a connection to each endpoint, in seconds
+    /// Connection timeout for each endpoint, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     dial_timeout: u64,
     #[command(flatten)]
@@ -59,9 +60,10 @@ impl Endpoints {
 
     /// Returns a client for other members of the same cluster.
     pub fn client_of(&self, addresses: &str) -> Result<Client, Failure> {
-        self.login.of(match self.needs_tls(addresses)? {
-            true => Client::with_tls_files(addresses, self.timeouts(), self.certificates.files())?,
-            false => Client::with_options(addresses, self.timeouts())?,
+        self.login.of(if self.needs_tls(addresses)? {
+            Client::with_tls_files(addresses, self.timeouts(), self.certificates.files())?
+        } else {
+            Client::with_options(addresses, self.timeouts())?
         })
     }
 
@@ -83,6 +85,7 @@ impl Endpoints {
                 "{addresses}: http:// is clear text, but TLS is configured; {advice}"
             )));
         }
+
         Ok(self.certificates.are_given() || addresses.contains("https://"))
     }
 
@@ -104,13 +107,13 @@ impl Endpoints {
     /// TLS, separated by commas.
     fn list(&self) -> String {
         let is_tls = self.certificates.are_given();
-        let plain = |address: &str| match endpoint_url(address, is_tls) {
+        let normalize = |address: &str| match endpoint_url(address, is_tls) {
             Ok(url) if is_tls => url,
             Ok(url) => url.trim_start_matches("http://").to_owned(),
             // Connecting to an invalid address reports what is wrong with it.
             Err(_) => address.to_owned(),
         };
-        self.addresses().map(plain).collect::<Vec<_>>().join(",")
+        self.addresses().map(normalize).collect::<Vec<_>>().join(",")
     }
 
     fn addresses(&self) -> impl Iterator<Item = &str> {
@@ -122,6 +125,7 @@ impl Endpoints {
         let options = self.options(address)?;
         let endpoint = plain_endpoint(&endpoint_url(address, options.tls.is_some())?)?;
         let endpoint = endpoint.connect_timeout(options.connect_timeout);
+
         let Some(tls) = options.tls else { return Ok(endpoint) };
         endpoint
             .tls_config(tls)
@@ -131,7 +135,7 @@ impl Endpoints {
     /// Connects to the member with this address.
     pub async fn connect_to(&self, address: &str) -> Result<Member, Failure> {
         let channel = self.endpoint(address)?.connect().await;
-        let channel = channel.map_err(|_| Failure::unreachable(format!("no answer from {address}")))?;
+        let channel = channel.map_err(|_| Failure::unreachable(format!("no response from {address}")))?;
         self.logged_in(channel).await
     }
 
@@ -154,73 +158,77 @@ impl Endpoints {
     }
 
     async fn first(&self) -> Result<(String, Channel), Failure> {
-        let mut complaints = Vec::new();
+        let mut errors = Vec::new();
         for address in self.addresses() {
             match self.endpoint(address)?.connect().await {
                 Ok(channel) => return Ok((address.to_owned(), channel)),
-                Err(error) => complaints.push(format!("{address} ({})", root_cause(&error))),
+                Err(error) => errors.push(format!("{address} ({})", root_cause(&error))),
             }
         }
-        match complaints.is_empty() {
-            true => Err(Failure::failed("--endpoints names nobody; give host:port")),
-            false => Err(Failure::unreachable(nobody(&complaints.join(", ")))),
+
+        if errors.is_empty() {
+            Err(Failure::failed("--endpoints is empty; expected host:port"))
+        } else {
+            Err(Failure::unreachable(nobody(&errors.join(", "))))
         }
     }
 }
 
-/// Adds advice to a failure: whom to log in as, or how many members answer.
-pub async fn explained(done: Result<u8, Failure>) -> Result<u8, Failure> {
-    let done = done.map_err(|failure| {
+/// Adds a hint to a failure: how to authenticate, or how many members are reachable.
+pub async fn explained(result: Result<u8, Failure>) -> Result<u8, Failure> {
+    let result = result.map_err(|failure| {
         let text = failure.to_string();
-        match ADVICE.iter().find(|(end, _)| text.ends_with(end)) {
+        match ADVICE.iter().find(|(suffix, _)| text.ends_with(suffix)) {
             Some((_, advice)) => failure.explained(format!("{text}; {advice}")),
             None => failure,
         }
     });
-    let (Err(failure), Some(client)) = (&done, CLIENT.get()) else { return done };
+
+    let (Err(failure), Some(client)) = (&result, CLIENT.get()) else { return result };
     if !failure.is_unanswered() {
-        return done;
+        return result;
     }
-    let found = client.availability().await;
-    let text = match (found.answering, found.leader) {
+
+    let availability = client.availability().await;
+    let text = match (availability.answering, availability.leader) {
         (0, _) => nobody(&failure.to_string()),
-        (_, true) => return done,
-        (answering, false) => {
-            let members = found.members;
-            let needed = found.members / 2 + 1;
-            let answers = if answering == 1 { "answers" } else { "answer" };
-            let need = match answering < needed {
-                true => format!("{needed} are needed: start the others"),
-                false => "they are electing one: try again".into(),
+        (_, true) => return result,
+        (reachable, false) => {
+            let members = availability.members;
+            let quorum = availability.members / 2 + 1;
+            let hint = if reachable < quorum {
+                format!("a quorum needs {quorum}: start the others")
+            } else {
+                "an election is in progress: retry".into()
             };
-            format!("no leader: {answering} of {members} members {answers}, {need} ({failure})")
+            format!("no leader: {reachable} of {members} members reachable, {hint} ({failure})")
         }
     };
-    done.map_err(|failure| failure.explained(text))
+    result.map_err(|failure| failure.explained(text))
 }
 
-fn nobody(complaints: &str) -> String {
-    if complaints.contains("UnknownIssuer") {
-        return format!("{complaints}; give the authority of the members' certificates with --cacert");
+fn nobody(errors: &str) -> String {
+    if errors.contains("UnknownIssuer") {
+        return format!("{errors}; pass the cluster's CA certificate with --cacert");
     }
     format!(
-        "no member answers: {complaints}; start one with `tenured`, or three with `tenure cluster`, \
-         or say with --endpoints where they are"
+        "no member is reachable: {errors}; start one with `tenured`, or three with `tenure cluster`, \
+         or pass their addresses with --endpoints"
     )
 }
 
 /// Returns the endpoint for a URL without TLS.
 pub fn plain_endpoint(url: &str) -> Result<Endpoint, Failure> {
     let endpoint = Endpoint::from_shared(url.to_owned());
-    endpoint.map_err(|error| Failure::failed(format!("{url} is no address: {error}")))
+    endpoint.map_err(|error| Failure::failed(format!("invalid address {url}: {error}")))
 }
 
 /// Returns the innermost error, which is the operating system's. The library errors around it do
 /// not help users.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
     cause.to_string()
 }

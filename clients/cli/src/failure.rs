@@ -38,7 +38,7 @@ impl From<tenure_client::Error> for Failure {
             tenure_client::Error::Unknown(_) => Failure { unanswered: true, ..Failure::failed(error) },
             tenure_client::Error::Refused { text, .. } if text == "etcdserver: user name is empty" => {
                 Failure::failed(
-                    "the cluster asks for a login: give --user NAME, and the password when asked or in TENURE_PASSWORD, \
+                    "authentication is required: pass --user NAME, with the password at the prompt or in TENURE_PASSWORD, \
                      or a client certificate with --cert and --key",
                 )
             }
@@ -113,7 +113,7 @@ impl Failure {
             | backup::Error::Unknown(_)
             | backup::Error::Changed => Kind::Failed,
         };
-        Failure::new(kind, format!("the backup {} is of no use: {error}", path.display()))
+        Failure::new(kind, format!("cannot use the backup {}: {error}", path.display()))
     }
 
     /// Returns the failure for an input file that is damaged or has another format.

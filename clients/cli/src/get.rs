@@ -1,5 +1,5 @@
-//! The verb `get`, which prints one key or all keys of a range. Ranges are read in pages of one
-//! revision.
+//! The subcommand `get`, which prints one key or all keys of a range. Ranges are read in pages of
+//! one revision.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use crate::keys::{key_bytes, pair_json};
 use crate::output::{self, Columns, say};
 
 const EXAMPLES: &str = "\
-Of one key, prints its value, and exits with 1 if there is no such key. Of several, prints a table. All are read at one \
-revision, however many there are.
+For a single key, prints its value, or exits with 1 if the key does not exist. For a range, prints a
+table. All keys are read at the same revision.
 
-JSON has a key or value as a string if it is UTF-8, else as {\"hex\": \"...\"}, which --hex takes. A lease is the text that \
-`tenure lease show` takes, or the number 0 if there is none.
+In JSON, a key or value is a string if it is valid UTF-8, and otherwise {\"hex\": \"...\"} in the
+form that --hex accepts. A lease is a hexadecimal string for `tenure lease show`, or the number 0 if
+the key has no lease.
 
 Examples:
   tenure get config/colour
@@ -50,30 +51,31 @@ enum Format {
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Get {
-    /// The key
+    /// Key to read, or start of the range
     key: OsString,
-    /// All keys that begin with KEY
+    /// Read all keys with the prefix KEY
     #[arg(long, conflicts_with = "to")]
     prefix: bool,
-    /// All keys from KEY up to this one, which is not among them
+    /// Read all keys from KEY up to END (exclusive)
     #[arg(long, value_name = "END")]
     to: Option<OsString>,
-    /// KEY and END are in hexadecimal
+    /// Decode KEY and END from hexadecimal
     #[arg(long)]
     hex: bool,
-    /// At most this many keys
+    /// Maximum number of keys to return
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     limit: i64,
-    /// As it was at that revision
+    /// Read at this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     rev: i64,
-    /// From the asked member's own state, which may be behind; works without a quorum
+    /// Read the member's local state, which may be stale; works without a quorum
     #[arg(long)]
     serializable: bool,
     /// Show the users who last changed or deleted the keys, instead of the values
     #[arg(long, conflicts_with_all = ["rev", "serializable"])]
     author: bool,
-    /// Output format; `raw` is the value of one key, byte for byte [default: value for one key, else table]
+    /// Output format; `raw` is the value of one key, byte for byte [default: value for one key,
+    /// else table]
     #[arg(short, long, value_enum)]
     output: Option<Format>,
     #[command(flatten)]
@@ -90,6 +92,7 @@ impl Get {
             None if self.author => Vec::new(),
             None => return self.one(&client, &key).await,
         };
+
         if self.author {
             let format = match self.output {
                 None | Some(Format::Table) => output::Format::Table,
@@ -102,11 +105,12 @@ impl Get {
             };
             return authors::print(&client, key, end, self.limit, format).await;
         }
+
         if self.output == Some(Format::Raw) {
-            return Err(Failure::failed("-o raw prints the value of one key; leave out --prefix and --to"));
+            return Err(Failure::failed("-o raw prints the value of one key; omit --prefix and --to"));
         }
         tokio::select! {
-            done = self.all(&client, key, &end) => done,
+            result = self.all(&client, key, &end) => result,
             () = output::reader_gone() => Ok(()),
         }
     }
@@ -116,15 +120,17 @@ impl Get {
         if self.serializable {
             get = get.serializable();
         }
-        let found = get.await?;
-        let Some(pair) = found.first() else {
-            return Err(Failure::failed(format!("there is no key {}", output::text(key))));
+
+        let response = get.await?;
+        let Some(pair) = response.first() else {
+            return Err(Failure::failed(format!("key {} not found", output::text(key))));
         };
+
         match self.output {
             Some(Format::Raw) => output::write(&pair.value),
             format => {
                 let mut printer = Printer::new(format.unwrap_or(Format::Value));
-                printer.page(&found.pairs)?;
+                printer.page(&response.pairs)?;
                 printer.end()
             }
         }
@@ -136,23 +142,26 @@ impl Get {
         // An empty prefix starts at the smallest possible key.
         let mut from = if key.is_empty() { vec![0] } else { key };
         let mut revision = self.rev;
-        let mut page = PAGE_KEYS_FIRST;
-        let mut left = self.limit;
+        let mut page_size = PAGE_KEYS_FIRST;
+        let mut remaining = self.limit;
         let mut printer = Printer::new(self.output.unwrap_or(Format::Table));
+
         loop {
-            let limit = if self.limit > 0 { page.min(left) } else { page };
-            let found = self.page(client, &from, end, limit, revision).await?;
-            printer.page(&found.pairs)?;
-            left -= limit;
-            let Some(last) = found.pairs.last().filter(|_| found.more && (self.limit == 0 || left > 0))
+            let limit = if self.limit > 0 { page_size.min(remaining) } else { page_size };
+            let response = self.page(client, &from, end, limit, revision).await?;
+            printer.page(&response.pairs)?;
+            remaining -= limit;
+
+            let Some(last) =
+                response.pairs.last().filter(|_| response.more && (self.limit == 0 || remaining > 0))
             else {
                 return printer.end();
             };
             from = [&last.key[..], &[0]].concat();
             if revision == 0 {
-                revision = found.revision;
+                revision = response.revision;
             }
-            page = next_page(&found.pairs);
+            page_size = next_page(&response.pairs);
         }
     }
 
@@ -168,16 +177,17 @@ impl Get {
         if self.serializable {
             get = get.serializable();
         }
+
         // A serializable read fails if its member has not yet reached the revision that another
         // member gave the first page.
-        let mut tries = if self.serializable && self.rev == 0 { BEHIND_TRIES } else { 0 };
+        let mut retries = if self.serializable && self.rev == 0 { BEHIND_TRIES } else { 0 };
         loop {
             match get.clone().await {
-                Err(Error::Refused { code: Code::OutOfRange, .. }) if tries > 0 => {
-                    tries -= 1;
+                Err(Error::Refused { code: Code::OutOfRange, .. }) if retries > 0 => {
+                    retries -= 1;
                     tokio::time::sleep(BEHIND_PAUSE).await;
                 }
-                found => return Ok(found?),
+                response => return Ok(response?),
             }
         }
     }
@@ -212,14 +222,14 @@ impl Printer {
                 output::write(&lines.collect::<Vec<_>>().concat())
             }
             Format::Table => {
-                let head: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
-                say(&self.columns.lines(first.then_some(head), pairs.iter().map(row).collect()))
+                let header: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
+                say(&self.columns.lines(first.then_some(header), pairs.iter().map(row).collect()))
             }
             Format::Json => {
                 let pairs: Vec<String> =
                     pairs.iter().map(|pair| output::json_line(&pair_json(pair))).collect();
-                let before = if first { "[" } else { "," };
-                output::write(format!("{before}{}", pairs.join(",")).as_bytes())
+                let separator = if first { "[" } else { "," };
+                output::write(format!("{separator}{}", pairs.join(",")).as_bytes())
             }
         }
     }
@@ -239,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_have_as_many_keys_as_their_sizes_allow() {
+    fn page_size_adapts_to_value_size() {
         let pairs = |count: usize, size: usize| {
             vec![KeyValue { value: vec![0; size].into(), ..KeyValue::default() }; count]
         };

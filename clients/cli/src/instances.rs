@@ -33,19 +33,21 @@ pub async fn of(client: &Client, name: &str) -> Result<Option<(String, Value)>, 
     if instances.is_empty() {
         return Ok(None);
     }
+
     let checks = latest_checks(client, name, &instances).await?;
     let mut rows: Vec<Vec<String>> = instances.iter().map(row).collect();
     let mut objects: Vec<Value> = instances.iter().map(json_of).collect();
-    let mut head = HEAD.to_vec();
+    let mut header = HEAD.to_vec();
     if !checks.is_empty() {
-        head.push("LATEST-CHECK");
+        header.push("LATEST-CHECK");
         for (row, object) in rows.iter_mut().zip(&mut objects) {
             let check = row.first().and_then(|id| checks.get(id));
             row.push(check.map_or_else(|| "-".into(), check_text));
             object["check"] = check.map_or(Value::Null, check_json);
         }
     }
-    let text = format!("service {}\n{}", line(name), output::table(&head, rows));
+
+    let text = format!("service {}\n{}", line(name), output::table(&header, rows));
     Ok(Some((text, json!({ "instances": objects }))))
 }
 
@@ -56,13 +58,15 @@ async fn latest_checks(
     service: &str,
     instances: &[Instance],
 ) -> Result<BTreeMap<String, LatestCheck>, Failure> {
-    let remote = instances.iter().filter_map(|one| one.registration.as_ref().filter(|own| own.remote));
+    let remote =
+        instances.iter().filter_map(|instance| instance.registration.as_ref().filter(|entry| entry.remote));
     let ids: Vec<String> = remote.map(|registration| registration.id.clone()).collect();
+
     let mut checks = BTreeMap::new();
     for ids in ids.chunks(CHECKS_MAX) {
         let request = InspectChecksRequest { service: service.to_owned(), ids: ids.to_vec() };
         match client.operate().inspect_checks(request).await {
-            Ok(answer) => checks.extend(answer.checks.into_iter().map(|check| (check.id.clone(), check))),
+            Ok(response) => checks.extend(response.checks.into_iter().map(|check| (check.id.clone(), check))),
             // A server of an earlier version.
             Err(Error::Refused { code: Code::Unimplemented, .. }) => break,
             Err(error) => return Err(error.into()),
@@ -103,6 +107,7 @@ pub fn row(instance: &Instance) -> Vec<String> {
         (None, false, true) => "stale",
         (None, false, false) => "-",
     };
+
     vec![
         registration.id.clone(),
         endpoints.collect::<Vec<_>>().join(","),
@@ -119,10 +124,12 @@ fn word(health: Health) -> String {
 
 pub fn json_of(instance: &Instance) -> Value {
     let registration = instance.registration.clone().unwrap_or_default();
-    let endpoint = |one: &Endpoint| json!({ "name": one.name, "host": one.host, "port": one.port });
+    let endpoint_json =
+        |endpoint: &Endpoint| json!({ "name": endpoint.name, "host": endpoint.host, "port": endpoint.port });
+
     json!({
         "id": registration.id,
-        "endpoints": registration.endpoints.iter().map(endpoint).collect::<Vec<_>>(),
+        "endpoints": registration.endpoints.iter().map(endpoint_json).collect::<Vec<_>>(),
         "labels": registration.labels,
         "version": registration.version,
         "zone": registration.zone,

@@ -1,4 +1,4 @@
-//! The verbs `put` and `del`, and helpers for all verbs that use keys.
+//! The subcommands `put` and `del`, and helpers for all subcommands that use keys.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Read;
@@ -31,14 +31,17 @@ pub fn key_bytes(argument: &OsStr, hex: bool) -> Result<Vec<u8>, Failure> {
     if !hex {
         return Ok(bytes.to_vec());
     }
+
     let digits = std::str::from_utf8(bytes).ok().filter(|text| text.len() % 2 == 0);
     let digits = digits.filter(|text| text.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    let byte = |digits: &str, at: usize| u8::from_str_radix(&digits[at..at + 2], 16).ok();
-    let key = digits.and_then(|digits| (0..digits.len()).step_by(2).map(|at| byte(digits, at)).collect());
+    let byte = |digits: &str, offset: usize| u8::from_str_radix(&digits[offset..offset + 2], 16).ok();
+    let key =
+        digits.and_then(|digits| (0..digits.len()).step_by(2).map(|offset| byte(digits, offset)).collect());
+
     key.ok_or_else(|| {
         let text = output::text(bytes);
         Failure::failed(format!(
-            "{text} is not in hexadecimal: --hex wants two digits a byte, such as 6a6f62"
+            "invalid hexadecimal key {text}: --hex expects two digits per byte, such as 6a6f62"
         ))
     })
 }
@@ -58,7 +61,8 @@ pub fn pair_json(pair: &KeyValue) -> Value {
 /// The grant under which writes are made.
 #[derive(Args)]
 pub struct Guarded {
-    /// Only while this grant lasts: what a command under `tenure lock` or `tenure elect` finds in TENURE_GUARD
+    /// Write only while this grant is held; `tenure lock` and `tenure elect` provide it in
+    /// TENURE_GUARD
     #[arg(long, value_name = "GUARD")]
     guard: Option<String>,
 }
@@ -66,14 +70,9 @@ pub struct Guarded {
 impl Guarded {
     pub fn kv(&self, client: &Client) -> Result<Kv, Failure> {
         let mut kv = client.kv();
-        for compare in self
-            .guard
-            .as_deref()
-            .map(tenure_recipes::guard::parse)
-            .transpose()
-            .map_err(Failure::failed)?
-            .unwrap_or_default()
-        {
+        let Some(guard) = &self.guard else { return Ok(kv) };
+
+        for compare in tenure_recipes::guard::parse(guard).map_err(Failure::failed)? {
             kv = kv.with_guard(&Guard { compare: Some(compare), ..Guard::default() });
         }
         Ok(kv)
@@ -83,15 +82,15 @@ impl Guarded {
 #[derive(Args)]
 #[command(after_help = PUT)]
 pub struct Put {
-    /// The key
+    /// Key to write
     key: OsString,
-    /// The value; `-` reads it from standard input
+    /// Value to write; `-` reads it from standard input
     #[arg(allow_negative_numbers = true)]
     value: OsString,
-    /// KEY is in hexadecimal
+    /// Decode KEY from hexadecimal
     #[arg(long)]
     hex: bool,
-    /// The lease, in hexadecimal, that the key goes with
+    /// ID of the lease to attach the key to, in hexadecimal
     #[arg(long, value_name = "LEASE", value_parser = crate::lease::id)]
     lease: Option<i64>,
     #[command(flatten)]
@@ -109,6 +108,7 @@ impl Put {
             let read = std::io::stdin().lock().read_to_end(&mut value);
             read.map_err(|error| Failure::failed(format!("cannot read standard input: {error}")))?;
         }
+
         let kv = self.guarded.kv(&self.endpoints.client()?)?;
         let revision = kv.put(key, value).lease(self.lease.unwrap_or_default()).await?;
         say(&format!("written at revision {revision}"))
@@ -118,12 +118,12 @@ impl Put {
 #[derive(Args)]
 #[command(after_help = DEL)]
 pub struct Del {
-    /// The key
+    /// Key to delete
     key: OsString,
-    /// All keys that begin with KEY
+    /// Delete all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// KEY is in hexadecimal
+    /// Decode KEY from hexadecimal
     #[arg(long)]
     hex: bool,
     #[command(flatten)]

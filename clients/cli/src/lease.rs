@@ -1,4 +1,4 @@
-//! The noun `lease`, with verbs that manage leases.
+//! The `lease` subcommands.
 
 use clap::{Args, Subcommand};
 use serde_json::Value;
@@ -10,9 +10,9 @@ use crate::span;
 
 #[derive(Subcommand)]
 pub enum Lease {
-    /// Grant a lease, and print its id in hexadecimal
+    /// Grant a lease and print its ID in hexadecimal
     Grant(Grant),
-    /// Revoke a lease, which removes its keys
+    /// Revoke a lease and delete its keys
     Revoke(One),
     /// Renew a lease once
     Renew(One),
@@ -25,7 +25,7 @@ pub enum Lease {
 
 #[derive(Args)]
 pub struct Grant {
-    /// TTL without renewal, such as 60s or 10m
+    /// Time to live, such as 60s or 10m
     #[arg(value_parser = span::ttl)]
     ttl: std::time::Duration,
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub struct Grant {
 
 #[derive(Args)]
 pub struct One {
-    /// In hexadecimal
+    /// Lease ID in hexadecimal
     #[arg(value_parser = id)]
     id: i64,
     /// Output format
@@ -53,13 +53,13 @@ pub struct Ls {
     endpoints: Endpoints,
 }
 
-/// Parses a lease ID in hexadecimal, as this program and etcdctl print it.
+/// Parses a lease ID in hexadecimal, as this process and etcdctl print it.
 pub fn id(text: &str) -> Result<i64, String> {
     let id = u64::from_str_radix(text.trim_start_matches("0x"), 16);
     id.map(u64::cast_signed).map_err(|_| match text.parse::<i64>() {
         // etcdctl's JSON has IDs in decimal.
-        Ok(id) => format!("an id is a number in hexadecimal; if this is one in decimal, write {id:x}"),
-        Err(_) => "an id is a number in hexadecimal".into(),
+        Ok(id) => format!("expected a hexadecimal ID; if this ID is decimal, use {id:x}"),
+        Err(_) => "expected a hexadecimal ID".into(),
     })
 }
 
@@ -71,19 +71,19 @@ impl Lease {
                 let (id, _) = grant.endpoints.client()?.leases().grant(ttl_s).await?;
                 say(&format!("{id:x}"))
             }
-            Lease::Revoke(one) => {
-                let leases = one.endpoints.client()?.leases();
-                if leases.time_to_live(one.id).await?.is_none() {
-                    return say(&format!("there is no lease {:x} any more; nothing was revoked", one.id));
+            Lease::Revoke(args) => {
+                let leases = args.endpoints.client()?.leases();
+                if leases.time_to_live(args.id).await?.is_none() {
+                    return say(&format!("there is no lease {:x} any more; nothing was revoked", args.id));
                 }
-                leases.revoke(one.id).await?;
+                leases.revoke(args.id).await?;
                 say("revoked")
             }
-            Lease::Renew(one) => match one.endpoints.client()?.leases().keep_alive(one.id).await? {
+            Lease::Renew(args) => match args.endpoints.client()?.leases().keep_alive(args.id).await? {
                 Some(ttl_s) => say(&format!("renewed for {ttl_s}s")),
-                None => Err(unknown(one.id)),
+                None => Err(unknown(args.id)),
             },
-            Lease::Show(one) => one.show().await,
+            Lease::Show(args) => args.show().await,
             Lease::Ls(ls) => {
                 let ids = ls.endpoints.client()?.leases().list().await?;
                 let rows = ids.iter().map(|id| vec![format!("{id:x}")]).collect();
@@ -96,30 +96,27 @@ impl Lease {
 
 impl One {
     async fn show(self) -> Result<(), Failure> {
-        let left = self.endpoints.client()?.leases().time_to_live(self.id).await?;
-        let left = left.ok_or_else(|| unknown(self.id))?;
-        output::print(
-            self.output,
-            vec![
-                Fact::new("id", "lease", format!("{:x}", self.id)),
-                Fact::new("remaining", "left", left.remaining_s).note("s"),
-                Fact::new("granted", "of", left.granted_s).note("s"),
-                Fact::new(
-                    "keys",
-                    "keys",
-                    match self.output {
-                        Format::Json => left.keys.iter().map(|key| output::json(key)).collect::<Value>(),
-                        Format::Table => {
-                            let keys: Vec<String> = left.keys.iter().map(|key| output::text(key)).collect();
-                            keys.join(", ").into()
-                        }
-                    },
-                ),
-            ],
-        )
+        let lease = self.endpoints.client()?.leases().time_to_live(self.id).await?;
+        let lease = lease.ok_or_else(|| unknown(self.id))?;
+
+        let keys = match self.output {
+            Format::Json => lease.keys.iter().map(|key| output::json(key)).collect::<Value>(),
+            Format::Table => {
+                let keys: Vec<String> = lease.keys.iter().map(|key| output::text(key)).collect();
+                keys.join(", ").into()
+            }
+        };
+
+        let fields = vec![
+            Fact::new("id", "lease", format!("{:x}", self.id)),
+            Fact::new("remaining", "left", lease.remaining_s).note("s"),
+            Fact::new("granted", "of", lease.granted_s).note("s"),
+            Fact::new("keys", "keys", keys),
+        ];
+        output::print(self.output, fields)
     }
 }
 
 fn unknown(id: i64) -> Failure {
-    Failure::failed(format!("there is no lease {id:x}"))
+    Failure::failed(format!("lease {id:x} not found"))
 }

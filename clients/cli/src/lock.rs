@@ -1,4 +1,4 @@
-//! The verbs `lock` and `sem`, which run a command while holding a lock or permits of one.
+//! The subcommands `lock` and `sem`, which run a command while holding a lock or permits of one.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,18 +15,23 @@ use crate::running::{Running, Work, environment, lost, outer_sessions, warn};
 use crate::{signals, span, whoami};
 
 const EXAMPLES: &str = "\
-The command finds in its environment: TENURE_TOKEN (the fencing token: later holders have greater ones), TENURE_GUARD (for `tenure put
---guard` and the metadata tenure-guard), TENURE_SESSION, TENURE_NAME, TENURE_ENDPOINTS. When the lock is lost the command gets SIGTERM
-a little before others may have it, and is killed before they do, with all that it started. So it is when this program dies.
+The command receives these environment variables: TENURE_TOKEN (the fencing token, which increases
+with each holder), TENURE_GUARD (for `tenure put --guard` and the tenure-guard metadata),
+TENURE_SESSION, TENURE_NAME and TENURE_ENDPOINTS. If the lock is lost, the command receives SIGTERM
+and is then killed with all its descendants before another client can acquire the lock. It is also
+killed if `tenure` dies.
 
-Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller fails with 77, or with 75 if it has
---wait. It knows its callers from TENURE_OUTER_SESSIONS; unset that for a background process that is meant to wait.
+Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
+fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset
+it for a background process that should wait.
 
-What the command leaves in the background is stopped when it has ended, but for a moment to finish; see --keep-background.
+After the command exits, its background processes get a short grace period and are then stopped; see
+--keep-background.
 
-Exit codes: the command's own; 75 others hold the lock, or a signal came first; 76 it was lost while the command ran; 77 no member
-answered, there was no leader, or the cluster refused; 126, 127 the command cannot be run, or is not there. With 75, 77, 126 and 127 it
-was not run.
+Exit codes: that of the command; 75 another client holds the lock, or a signal interrupted the wait;
+76 the lock was lost while the command ran; 77 the cluster is unreachable, has no leader or rejected
+the request; 126 the command is not executable; 127 it was not found. With 75, 77, 126 and 127 the
+command was not run.
 
 Examples:
   tenure lock jobs/nightly -- ./nightly.sh
@@ -35,7 +40,8 @@ Examples:
   tenure lock catalogue --shared -- ./read-only-report.sh";
 
 const SEM_EXAMPLES: &str = "\
-As `tenure lock`, with a number of permits: `tenure lock --help` says what the command is told, and the exit codes.
+Like `tenure lock`, but acquires permits of a counting semaphore. See `tenure lock --help` for the
+environment variables and exit codes.
 
 Examples:
   tenure sem gpus --capacity 4 -- ./train.sh
@@ -44,19 +50,19 @@ Examples:
 /// Options for acquiring a lock.
 #[derive(Args)]
 struct Waiting {
-    /// Do not wait
+    /// Fail immediately if the lock is not available
     #[arg(long, conflicts_with = "wait")]
     r#try: bool,
     /// Maximum time to wait [default: unlimited]
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     wait: Option<Duration>,
-    /// TTL of the session: others wait this long if this machine dies; shorter network failures are survived
-    #[arg(long, value_name = "SPAN", default_value = "15s", value_parser = span::ttl)]
+    /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = span::ttl)]
     ttl: Duration,
-    /// If it is lost, let nobody have it for so long: for commands whose last request may still be under way
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Keep the lock unavailable for this long if it is lost, so that in-flight requests can finish
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     delay: Option<Duration>,
-    /// Leave running what CMD started in the background, such as a daemon; it is stopped otherwise
+    /// Do not stop the background processes of CMD, such as daemons, when it exits
     #[arg(long)]
     keep_background: bool,
     #[command(flatten)]
@@ -69,7 +75,7 @@ struct Waiting {
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LockCommand {
-    /// The lock's name
+    /// Name of the lock
     name: String,
     /// Acquire the lock in shared mode
     #[arg(long)]
@@ -81,12 +87,12 @@ pub struct LockCommand {
 #[derive(Args)]
 #[command(after_help = SEM_EXAMPLES)]
 pub struct Sem {
-    /// The lock's name
+    /// Name of the semaphore
     name: String,
     /// Total number of permits, the same for all callers [default: the value in use]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     capacity: u32,
-    /// Number of permits to take
+    /// Number of permits to acquire
     #[arg(long, value_name = "N", default_value_t = 1)]
     permits: u32,
     #[command(flatten)]
@@ -109,24 +115,26 @@ impl Sem {
 }
 
 impl Waiting {
-    async fn run(self, name: &str, kind: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
+    async fn run(self, name: &str, configure: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
         let session = open(&client, self.ttl, labels.clone(), name).await?;
-        let mut lock = kind(client.lock(name)).session(&session).nested_in(outer_sessions());
+
+        let mut lock = configure(client.lock(name)).session(&session).nested_in(outer_sessions());
         for (key, value) in labels {
             lock = lock.label(key, value);
         }
         if let Some(delay) = self.delay {
             lock = lock.delay(delay);
         }
+
         let acquired = self.acquire(&client, name, &lock, session.id()).await;
-        let ended = match acquired {
-            Ok(locked) => self.work(locked).await,
+        let result = match acquired {
+            Ok(grant) => self.work(grant).await,
             Err(failure) => Err(failure.before_command()),
         };
         close(&session).await;
-        ended
+        result
     }
 
     async fn acquire(
@@ -136,43 +144,46 @@ impl Waiting {
         lock: &Lock,
         session: i64,
     ) -> Result<Locked, Failure> {
-        let asked = async {
+        let acquisition = async {
             match (self.r#try, self.wait) {
                 (true, _) => lock.try_acquire().await,
                 (false, Some(wait)) => lock.acquire_within(wait).await,
                 (false, None) => lock.acquire().await.map(Some),
             }
         };
-        let locked = signals::unless_signalled(async {
+
+        let grant = signals::unless_signalled(async {
             tokio::select! {
-                locked = asked => locked,
+                grant = acquisition => grant,
                 never = onlooker::look_on(client, name, session) => match never {},
             }
         });
-        let locked = locked.await?.map_err(|signal| interrupted(signal, name))?;
-        let locked = locked.map_err(|error| not_granted(error, self.r#try || self.wait.is_some()))?;
-        locked.ok_or_else(|| {
-            Failure::not_acquired(format!("{name} is held by others; `tenure why {name}` says by whom"))
+
+        let grant = grant.await?.map_err(|signal| interrupted(signal, name))?;
+        let grant = grant.map_err(|error| not_granted(error, self.r#try || self.wait.is_some()))?;
+        grant.ok_or_else(|| {
+            Failure::not_acquired(format!("{name} is held by another client; see `tenure why {name}`"))
         })
     }
 
-    async fn work(&self, locked: Locked) -> Result<u8, Failure> {
+    async fn work(&self, grant: Locked) -> Result<u8, Failure> {
         let running = Running::start(Work {
             command: self.command.clone(),
-            environment: environment(&locked, &self.endpoints),
-            held: Some(locked.held()),
+            environment: environment(&grant, &self.endpoints),
+            held: Some(grant.held()),
             keep_background: self.keep_background,
         })?;
+
         let request = async {
-            let request = locked.release_requested().await;
-            format!("{} asks to let go: {}", request.by, request.reason)
+            let request = grant.release_requested().await;
+            format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        let ended = running.end(lost(&locked), request).await;
+        let result = running.end(lost(&grant), request).await;
 
         // The command and all its descendants have ended. After a revocation, the release tells
         // successors that they need not wait any longer.
-        give_back(locked.release(), "the lock is free when its session runs out").await;
-        ended
+        give_back(grant.release(), "the lock will be released when its session expires").await;
+        result
     }
 }
 
@@ -205,19 +216,18 @@ fn interrupted(signal: Signal, name: &str) -> Failure {
 /// left to expire, so that lock delays apply.
 pub async fn close(session: &Session) {
     if session.state() != State::Lost(Loss::NotRenewed) {
-        give_back(session.close(), "the session runs out by itself").await;
+        give_back(session.close(), "the session will expire after its TTL").await;
     }
 }
 
-/// Waits until `done` has released something, or until a signal interrupts it. `otherwise` tells
-/// the user what happens if the release does not complete.
-pub async fn give_back(done: impl Future<Output = Result<(), tenure_client::Error>>, otherwise: &str) {
-    match signals::unless_signalled(done).await {
+/// Waits for `release` or a signal. Prints `consequence` if the release does not complete.
+pub async fn give_back(release: impl Future<Output = Result<(), tenure_client::Error>>, consequence: &str) {
+    match signals::unless_signalled(release).await {
         Ok(Ok(Ok(()))) => {}
-        Ok(Ok(Err(error))) => warn(&format!("{otherwise}; giving it back failed: {error}")),
+        Ok(Ok(Err(error))) => warn(&format!("release failed: {error}; {consequence}")),
         Ok(Err(signal)) => {
-            warn(&format!("{otherwise}; received {} while giving it back", signals::name(signal)));
+            warn(&format!("release interrupted by {}; {consequence}", signals::name(signal)));
         }
-        Err(failure) => warn(&format!("{otherwise}: {failure}")),
+        Err(failure) => warn(&format!("{consequence}: {failure}")),
     }
 }

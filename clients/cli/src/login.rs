@@ -1,4 +1,4 @@
-//! The user as whom a command acts, and hidden entry of passwords.
+//! User credentials and the password prompt.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -18,13 +18,13 @@ use crate::failure::Failure;
 
 #[derive(Args)]
 pub struct Login {
-    /// The user to act as; without a password here or in --password, it is asked for
+    /// User to authenticate as; prompts for the password unless it is given here or in --password
     #[arg(long, value_name = "NAME[:PASSWORD]", env = "TENURE_USER", hide_env_values = true)]
     user: Option<String>,
-    /// That user's password
+    /// Password for --user
     #[arg(long, value_name = "PASSWORD", env = "TENURE_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// The password that was typed, so that it is asked for once.
+    /// Caches the entered password, so that the user is prompted only once.
     #[arg(skip)]
     typed: OnceLock<String>,
 }
@@ -42,7 +42,7 @@ impl Login {
         })
     }
 
-    /// Returns the name and the password, or `None` if the command acts as nobody.
+    /// Returns the user name and password, or `None` if no user is configured.
     pub fn user(&self) -> Result<Option<(String, String)>, Failure> {
         let Some(user) = self.user.as_ref().filter(|user| !user.is_empty()) else { return Ok(None) };
         if let Some(password) = &self.password {
@@ -51,6 +51,7 @@ impl Login {
         if let Some((name, password)) = user.split_once(':') {
             return Ok(Some((name.to_owned(), password.to_owned())));
         }
+
         if self.typed.get().is_none() {
             // If another thread has set it meanwhile, that one counts.
             let _ = self.typed.set(ask_password(&format!("Password of {user}: "))?);
@@ -65,12 +66,13 @@ impl Login {
         values.into_iter().filter_map(|(name, value)| Some((name, value?.clone())))
     }
 
-    /// Logs in at a member. Returns what its calls have to carry.
+    /// Authenticates with a member and returns the token for later calls.
     pub async fn token(&self, channel: Channel) -> Result<Token, Failure> {
         let Some((name, password)) = self.user()? else { return Ok(Token(None)) };
-        let login = AuthenticateRequest { name, password };
-        match AuthClient::new(channel).authenticate(login).await {
-            Ok(answer) => Ok(Token(answer.into_inner().token.parse().ok())),
+
+        let request = AuthenticateRequest { name, password };
+        match AuthClient::new(channel).authenticate(request).await {
+            Ok(response) => Ok(Token(response.into_inner().token.parse().ok())),
             // Authentication is off.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(Token(None)),
             Err(status) => Err(Failure::failed(status.message())),
@@ -93,21 +95,25 @@ impl Interceptor for Token {
 
 /// Reads a password from the terminal without showing it.
 pub fn ask_password(prompt: &str) -> Result<String, Failure> {
-    let missing = |error: std::io::Error| {
-        let text = format!("no password was given, and it cannot be asked for: {error}; set TENURE_PASSWORD");
+    let prompt_failed = |error: std::io::Error| {
+        let text = format!("cannot prompt for a password: {error}; set TENURE_PASSWORD");
         Failure::failed(text)
     };
-    let mut terminal = File::options().read(true).write(true).open("/dev/tty").map_err(missing)?;
-    let shown = tcgetattr(&terminal).map_err(|error| missing(error.into()))?;
-    let mut hidden = shown.clone();
-    hidden.local_modes.remove(LocalModes::ECHO);
-    terminal.write_all(prompt.as_bytes()).map_err(missing)?;
-    tcsetattr(&terminal, OptionalActions::Flush, &hidden).map_err(|error| missing(error.into()))?;
+
+    let mut terminal = File::options().read(true).write(true).open("/dev/tty").map_err(prompt_failed)?;
+    let original_mode = tcgetattr(&terminal).map_err(|error| prompt_failed(error.into()))?;
+    let mut no_echo_mode = original_mode.clone();
+    no_echo_mode.local_modes.remove(LocalModes::ECHO);
+
+    terminal.write_all(prompt.as_bytes()).map_err(prompt_failed)?;
+    tcsetattr(&terminal, OptionalActions::Flush, &no_echo_mode)
+        .map_err(|error| prompt_failed(error.into()))?;
     let mut password = String::new();
     let read = BufReader::new(&terminal).read_line(&mut password);
+
     // If this fails, the terminal is gone.
-    let _ = tcsetattr(&terminal, OptionalActions::Now, &shown);
+    let _ = tcsetattr(&terminal, OptionalActions::Now, &original_mode);
     let _ = terminal.write_all(b"\n");
-    read.map_err(missing)?;
+    read.map_err(prompt_failed)?;
     Ok(password.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -1,4 +1,4 @@
-//! The verb `ls`, which lists locks, elections, services and sessions.
+//! The subcommand `ls`, which lists locks, elections, services and sessions.
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ pub struct Ls {
     /// Kind of object [default: all but sessions]
     #[arg(value_enum)]
     kind: Option<Kind>,
-    /// Only names that begin so
+    /// List only names with this prefix
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
     /// Output format
@@ -57,6 +57,7 @@ impl Ls {
         let client = self.endpoints.client()?;
         let all = [Kind::Locks, Kind::Elections, Kind::Services];
         let kinds = self.kind.map_or(all.to_vec(), |kind| vec![kind]);
+
         let mut listings = Vec::new();
         for kind in kinds {
             listings.push(match kind {
@@ -66,11 +67,13 @@ impl Ls {
                 Kind::Sessions => sessions(&client).await?,
             });
         }
+
         if self.output == Format::Json {
             let object: serde_json::Map<String, Value> =
                 listings.into_iter().map(|listing| (listing.name.to_owned(), listing.json.into())).collect();
             return say_json(&Value::Object(object));
         }
+
         let single = listings.len() == 1;
         listings.retain(|listing| single || !listing.rows.is_empty());
         let tables = listings.into_iter().map(|listing| output::table(listing.head, listing.rows));
@@ -84,12 +87,14 @@ async fn locks(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     let mut listing = Listing { name: "locks", head: LOCK_HEAD, rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListLocksRequest { prefix: prefix.to_owned(), limit: PAGE, ..ListLocksRequest::default() };
+
     loop {
         let page = client.operate().list_locks(request.clone()).await?;
         for lock in &page.locks {
             listing.rows.push(lock_row(lock));
             listing.json.push(lock_json(lock));
         }
+
         match page.locks.last() {
             Some(last) if page.more => request.after = last.name.clone(),
             _ => return Ok(listing),
@@ -112,10 +117,12 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
         None => "free".into(),
     };
     let waiting = lock.waiter_count.to_string();
+
     let Some(first) = lock.holders.first().or(lock.revoked.first()) else {
         let none = || "-".to_owned();
         return vec![lock.name.clone(), none(), none(), none(), none(), none(), waiting, state];
     };
+
     let more = lock.holder_count - 1;
     let more = if more > 0 { format!(" +{more}") } else { String::new() };
     vec![
@@ -161,6 +168,7 @@ async fn elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     const HEAD: &[&str] = &["ELECTION", "EPOCH", "LEADER", "TOKEN", "VALUE", "CANDIDATES"];
     let mut listing = Listing { name: "elections", head: HEAD, rows: Vec::new(), json: Vec::new() };
     let mut request = ListElectionsRequest { prefix: prefix.to_owned(), ..ListElectionsRequest::default() };
+
     loop {
         let page = client.operate().list_elections(request.clone()).await?;
         for election in &page.elections {
@@ -172,6 +180,7 @@ async fn elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
                 "candidates": election.candidates,
             }));
         }
+
         match page.elections.last() {
             Some(last) if page.more => request.after = last.name.clone(),
             _ => return Ok(listing),
@@ -204,8 +213,8 @@ pub fn leader(term: &ElectionTerm) -> String {
 
 /// Returns the value that the leader proclaimed last, or else the value of its candidacy.
 pub fn value(term: &ElectionTerm) -> String {
-    let own = term.leader.as_ref().map(|leader| leader.value.clone()).unwrap_or_default();
-    if term.seq > 0 { term.value.clone() } else { own }
+    let initial_value = term.leader.as_ref().map(|leader| leader.value.clone()).unwrap_or_default();
+    if term.seq > 0 { term.value.clone() } else { initial_value }
 }
 
 pub fn term_json(term: &ElectionTerm) -> Value {
@@ -225,6 +234,7 @@ async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     let mut listing = Listing { name: "services", head: HEAD, rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListServicesRequest { prefix: prefix.to_owned(), limit: 1_000, ..ListServicesRequest::default() };
+
     loop {
         let page = client.operate().list_services(request.clone()).await?;
         for service in &page.services {
@@ -243,6 +253,7 @@ async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
                 "protected": service.protection.is_some(),
             }));
         }
+
         match page.services.last() {
             Some(last) if page.more => request.after = last.name.clone(),
             _ => return Ok(listing),
@@ -254,6 +265,7 @@ async fn sessions(client: &Client) -> Result<Listing, Failure> {
     const HEAD: &[&str] = &["SESSION", "WHO", "TTL", "OPENED", "COMMAND"];
     let mut listing = Listing { name: "sessions", head: HEAD, rows: Vec::new(), json: Vec::new() };
     let mut request = ListSessionsRequest { limit: PAGE, after: 0 };
+
     loop {
         let page = client.operate().list_sessions(request).await?;
         for session in &page.sessions {
@@ -272,6 +284,7 @@ async fn sessions(client: &Client) -> Result<Listing, Failure> {
                 "openedUnixMs": session.opened_unix_ms,
             }));
         }
+
         if page.next == 0 {
             return Ok(listing);
         }

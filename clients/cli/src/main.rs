@@ -1,20 +1,17 @@
-//! The `tenure` command line. Each verb or noun has its own file. This file parses the arguments,
-//! calls the verb and returns the exit code. Verbs use the same API as any other client of the
-//! cluster.
+//! The `tenure` command line. This file parses the arguments, runs the subcommand and returns the
+//! exit code. Subcommands use the same API as any other client of the cluster.
 //!
 //! ```text
-//! get  keys  txn  lease         keys and values                   lock  elect  register   commands that run while holding something
-//! watching                      changes of keys and primitives    running  supervisor     the running command
-//! ls  show  why  act  policy    inspection, changes by operators   leash  signals          its start, and requests to stop it
-//! member  endpoint  maintain    the cluster and its members       arguments               flags before the verb, help texts
-//! snapshot  cluster             backups, and a local cluster      endpoints               member addresses
-//! ui                            opens the web console           render  template         files made from keys
-//! migrate                       migration from etcd               onlooker                progress display while waiting
-//! output  progress  span        output formats                    failure                 errors and exit codes
-//! whoami                        labels of this process            advice                  tips for likely mistakes
-//! certificates  login           TLS to the members, and the user to act as
-//! user  role                    users, roles and permissions    secure                  certificates and configuration of a new cluster
-//! instances                     a service's instances             reference               docs/cli.md, for a test
+//! get keys txn lease watch render        keys, leases, watches and templates
+//! lock elect register                    run a command under a grant or a registration
+//! running supervisor exec signals        start, supervise and stop that command
+//! ls show why intervene policy project   inspect and administer locks, elections and services
+//! member endpoint maintain cluster ui    manage the cluster
+//! snapshot migrate                       backup, restore and migration from etcd
+//! user role secure                       authentication, RBAC and certificates
+//! endpoints certificates login           connection settings
+//! arguments help advice reference        parsing, help, tips and docs/cli.md
+//! output progress duration failure       output formats, errors and exit codes
 //! ```
 
 mod act;
@@ -29,6 +26,7 @@ mod endpoint;
 mod endpoints;
 mod failure;
 mod get;
+mod help;
 mod instances;
 mod keys;
 mod lease;
@@ -64,7 +62,7 @@ mod watching;
 mod whoami;
 mod why;
 
-use std::io::Write;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -75,18 +73,17 @@ use crate::failure::Failure;
 
 const AFTER: &str = "\
 Exit codes:
-  0    done
-  1    could not be done; standard error says why
-  2    not understood: no such command or flag; nothing was run
-  3    no member answered
-  4    the backup or snapshot is damaged, or is none
-  75   lock, sem, elect, register: others have it, or a signal came first; the command was not run
-  76   lock, sem, elect, register: lost while the command ran, which was stopped
-  77   lock, sem, elect, register: no member answered, there was no leader, or the cluster refused (its quota is
-       used up, say); the command was not run
-  126  lock, sem, elect, register: the command cannot be run
-  127  lock, sem, elect, register: the command is not there
-  Else lock, sem, elect and register end with the command's own code, or 128 and the number of the signal that ended it.
+  0    success
+  1    the operation failed; see standard error
+  2    invalid arguments; nothing was run
+  3    no member is reachable
+  4    the backup or snapshot is corrupt or has an unknown format
+  lock, sem, elect and register return the command's exit code, 128+N after signal N, or:
+  75   held by another client, or interrupted by a signal; the command was not run
+  76   the grant or registration was lost; the command was stopped
+  77   cluster unreachable, no leader, or request rejected (e.g. quota); the command was not run
+  126  the command is not executable
+  127  the command was not found
 
 Examples:
   tenure cluster
@@ -99,7 +96,7 @@ Examples:
   tenure migrate --from 10.0.0.9:2379
   source <(tenure completion bash)";
 
-/// Tenure from the command line: keys, locks, elections, services, and the cluster itself.
+/// Command-line client for Tenure: keys, locks, elections, services and cluster administration
 #[derive(Parser)]
 #[command(name = "tenure", version, after_help = AFTER)]
 struct Tenure {
@@ -113,154 +110,174 @@ struct Tenure {
 enum Verb {
     /// Run a command while holding a lock
     Lock(lock::LockCommand),
-    /// Run a command while holding permits of a lock
+    /// Run a command while holding permits of a semaphore
     Sem(lock::Sem),
-    /// Stand for election, and run a command while leading
+    /// Campaign in an election and run a command as the leader
     Elect(elect::Elect),
-    /// Run a command, and register it as an instance of a service
+    /// Run a command and register it as a service instance
     Register(register::Register),
     /// List locks, elections, services or sessions
     #[command(alias = "list")]
     Ls(ls::Ls),
-    /// Show a lock, an election or a service in full
+    /// Show the details of a lock, election or service
     Show(show::Show),
-    /// Explain why a lock is not free, or who leads an election
+    /// Explain the current state of a lock or election
     Why(why::Why),
-    /// Show who waits for a lock
+    /// List the waiters of a lock
     Queue(show::Queue),
-    /// Show an election's latest terms
+    /// List the recent terms of an election
     History(show::History),
-    /// End another holder's grant of a lock
+    /// Revoke a lock from its holder
     Break(act::Break),
-    /// Hand an election over to another candidate
+    /// Transfer the leadership of an election to another candidate
     Transfer(act::Transfer),
-    /// Stop sending new work to an instance
+    /// Stop routing new traffic to an instance
     Drain(act::Drain),
-    /// Send work to an instance again
+    /// Resume routing traffic to an instance
     Undrain(act::Undrain),
     /// Remove an instance from the registry
     Deregister(act::Deregister),
-    /// Show or change the rules for a lock, an election or a service
+    /// Show or change the policy of a lock, election or service
     #[command(subcommand)]
     Policy(policy::Policy),
-    /// Publish a service's instances to gRPC's etcd resolver and to CoreDNS
+    /// Publish a service to gRPC's etcd resolver or to CoreDNS
     Project(project::Project),
     /// Open the web console
     Ui(ui::Ui),
-    /// End a session with all that it holds
+    /// Terminate a session and revoke all its grants
     Kill(act::Kill),
-    /// Follow the changes of keys, locks, an election or a service
+    /// Watch keys, locks, an election or a service for changes
     Watch(watching::Watch),
-    /// Write files from templates, and keep them up to date
+    /// Render files from templates and keep them up to date
     Render(render::Render),
-    /// Read one key or several
+    /// Read a key or a range of keys
     Get(get::Get),
     /// Write a key
     #[command(alias = "set")]
     Put(keys::Put),
-    /// Remove one key or several
+    /// Delete a key or all keys with a prefix
     #[command(aliases = ["delete", "rm"])]
     Del(keys::Del),
-    /// Compare keys and write keys in one transaction
+    /// Run a conditional transaction
     Txn(txn::Txn),
     /// Grant, renew, show and revoke leases
     #[command(subcommand)]
     Lease(lease::Lease),
-    /// List, add, remove and promote members of the cluster
+    /// List, add, remove and promote cluster members
     #[command(subcommand)]
     Member(member::Member),
-    /// Show the status or the health of single members
+    /// Show the status or health of individual members
     #[command(subcommand)]
     Endpoint(endpoint::Endpoint),
-    /// Drop the history of all keys before a revision
+    /// Discard the key history before a revision
     Compact(maintain::Compact),
-    /// Show or disarm the alarms of members
+    /// List or clear alarms
     #[command(subcommand)]
     Alarm(maintain::Alarm),
-    /// Release disk space that members no longer need
+    /// Reclaim unused disk space
     Defrag(maintain::Defrag),
-    /// Move the cluster's leadership to another member
+    /// Transfer the Raft leadership to another member
     MoveLeader(maintain::MoveLeader),
-    /// Save a cluster to a file, verify such a file, or make a new cluster from it
+    /// Save, verify or restore a backup
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
-    /// Copy an etcd, running or as a snapshot file, into Tenure
+    /// Copy data from an etcd cluster or snapshot into Tenure
     Migrate(migrate::Migrate),
-    /// Show or change whether the cluster asks for logins
+    /// Enable or disable authentication, or show its status
     #[command(subcommand)]
     Auth(user::Auth),
-    /// List, add, change and remove users
+    /// Manage users
     #[command(subcommand)]
     User(user::User),
-    /// List, add, change and remove roles
+    /// Manage RBAC roles and their permissions
     #[command(subcommand)]
     Role(role::Role),
-    /// Allow a user to use locks, elections, services or keys
+    /// Grant a user access to locks, elections, services or keys
     Grant(role::Grant),
-    /// Show as whom commands act, and what that user may do
+    /// Show the current user and its permissions
     Whoami(user::Whoami),
-    /// Prepare a cluster with TLS and logins: certificates and a configuration file for each host
+    /// Generate certificates and configuration for a cluster with mTLS
     Secure(secure::Secure),
-    /// Run a cluster of several members on this machine until Ctrl-C
+    /// Run a local test cluster until Ctrl-C
     Cluster(cluster::Cluster),
-    /// Print the script by which a shell completes commands of `tenure`
-    Completion { shell: Shell },
-    /// Write the manual pages to a folder; for packages
-    #[command(hide = true)]
-    Manual { folder: PathBuf },
-    #[command(name = leash::VERB, hide = true)]
-    Leash(leash::Leash),
-    #[command(name = supervisor::VERB, hide = true)]
+    /// Print a shell completion script
+    Completion {
+        /// Shell to generate the script for
+        shell: Shell,
+    },
+}
+
+/// Subcommands for `tenure` itself and for packaging. They have a separate parser, because clap
+/// includes hidden subcommands in suggestions and completion scripts.
+#[derive(Parser)]
+#[command(name = "tenure")]
+enum InternalCommand {
+    /// Write the manual pages
+    Manual {
+        /// Output directory
+        directory: PathBuf,
+    },
+    /// Execute a command that is killed when its parent exits
+    #[command(name = leash::VERB)]
+    Exec(leash::Leash),
+    /// Supervise a command and its descendants
+    #[command(name = supervisor::VERB)]
     Supervise(supervisor::Supervise),
 }
 
-/// Returns the definitions of all verbs and flags.
+/// Returns the definitions of all public subcommands and flags.
 fn command() -> Command {
-    arguments::usage_as_defined(arguments::wrapped_once(Tenure::command()), "tenure")
+    let command = arguments::wrapped_once(Tenure::command());
+    help::group_subcommands(arguments::usage_as_defined(command, "tenure"))
 }
 
 fn main() -> ExitCode {
-    let matches = arguments::parse(command(), std::env::args_os());
-    let Tenure { verb, .. } = Tenure::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let done = match verb {
-        // Runs without a runtime, because it replaces this process with another program.
-        Verb::Leash(leash) => Err(leash.run()),
-        verb => runtime().and_then(|runtime| {
-            let done = runtime.block_on(async {
-                tokio::select! {
-                    done = async { endpoints::explained(run(verb).await).await } => done,
-                    code = signals::end_first_process() => Ok(code),
-                }
-            });
-            // A blocked read of standard input must not delay the exit.
-            runtime.shutdown_background();
-            done
-        }),
+    let args: Vec<OsString> = std::env::args_os().collect();
+    let is_internal = args.get(1).and_then(|arg| arg.to_str()).is_some_and(InternalCommand::has_subcommand);
+
+    let result = if is_internal {
+        run_internal(InternalCommand::parse_from(args))
+    } else {
+        let matches = arguments::parse(command(), args);
+        let parsed = Tenure::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        block_on(async { endpoints::explained(run(parsed.verb).await).await })
     };
-    match done {
+
+    match result {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
-            // If standard error cannot be written, the exit code alone reports the failure.
-            let _ = writeln!(std::io::stderr(), "tenure: {}", output::line(&failure.to_string()));
+            running::warn(&failure.to_string());
             failure.exit_code()
         }
     }
 }
 
-async fn run(verb: Verb) -> Result<u8, Failure> {
-    let done = match verb {
+fn run_internal(subcommand: InternalCommand) -> Result<u8, Failure> {
+    match subcommand {
+        InternalCommand::Manual { directory } => {
+            clap_mangen::generate_to(command(), &directory).map_err(|error| {
+                Failure::failed(format!("cannot write manual pages to {}: {error}", directory.display()))
+            })?;
+            Ok(0)
+        }
+        // Needs no runtime, because it replaces this process.
+        InternalCommand::Exec(exec) => Err(exec.run()),
+        InternalCommand::Supervise(supervise) => block_on(supervise.run()),
+    }
+}
+
+async fn run(subcommand: Verb) -> Result<u8, Failure> {
+    let result = match subcommand {
         Verb::Lock(lock) => return lock.run().await,
         Verb::Sem(sem) => return sem.run().await,
         Verb::Elect(elect) => return elect.run().await,
         Verb::Register(register) => return register.run().await,
-        Verb::Leash(leash) => Err(leash.run()),
-        Verb::Supervise(supervise) => return supervise.run().await,
         Verb::Ls(ls) => ls.run().await,
         Verb::Show(show) => show.run().await,
-        Verb::Why(why) => why.run().await,
+        Verb::Why(reason) => reason.run().await,
         Verb::Queue(queue) => queue.run().await,
         Verb::History(history) => history.run().await,
-        Verb::Break(broken) => broken.run().await,
+        Verb::Break(break_lock) => break_lock.run().await,
         Verb::Transfer(transfer) => transfer.run().await,
         Verb::Drain(drain) => drain.run().await,
         Verb::Undrain(undrain) => undrain.run().await,
@@ -281,7 +298,7 @@ async fn run(verb: Verb) -> Result<u8, Failure> {
         Verb::Compact(compact) => compact.run().await,
         Verb::Alarm(alarm) => alarm.run().await,
         Verb::Defrag(defrag) => defrag.run().await,
-        Verb::MoveLeader(to) => to.run().await,
+        Verb::MoveLeader(move_leader) => move_leader.run().await,
         Verb::Snapshot(snapshot) => snapshot.run().await,
         Verb::Migrate(migrate) => migrate.run().await,
         Verb::Auth(auth) => auth.run().await,
@@ -296,13 +313,24 @@ async fn run(verb: Verb) -> Result<u8, Failure> {
             clap_complete::generate(shell, &mut command(), "tenure", &mut script);
             output::say(String::from_utf8_lossy(&script).trim_end())
         }
-        Verb::Manual { folder } => clap_mangen::generate_to(command(), &folder)
-            .map_err(|error| Failure::failed(format!("{}: {error}", folder.display()))),
     };
-    done.map(|()| 0)
+
+    result.map(|()| 0)
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+/// Runs a subcommand on a single-threaded runtime and returns its exit code.
+fn block_on(subcommand: impl Future<Output = Result<u8, Failure>>) -> Result<u8, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))
+    let runtime = runtime.map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
+
+    let result = runtime.block_on(async {
+        tokio::select! {
+            result = subcommand => result,
+            code = signals::end_first_process() => Ok(code),
+        }
+    });
+
+    // A blocked read of standard input must not delay the exit.
+    runtime.shutdown_background();
+    result
 }

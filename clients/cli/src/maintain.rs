@@ -1,4 +1,4 @@
-//! The verbs that maintain the store and the leadership: `compact`, `alarm`, `defrag` and
+//! The subcommands that maintain the store and the leadership: `compact`, `alarm`, `defrag` and
 //! `move-leader`.
 
 use std::time::Instant;
@@ -20,8 +20,8 @@ use crate::failure::Failure;
 use crate::output::{self, Format, say};
 
 const COMPACT: &str = "\
-Reads and watches from before the revision are refused from then on; the newest value of every key stays. `tenure endpoint \
-status` shows the newest revision.
+Reads and watches at earlier revisions fail afterwards. The latest value of every key is kept.
+`tenure endpoint status` shows the current revision.
 
 Examples:
   tenure compact 81200";
@@ -34,7 +34,7 @@ Examples:
   tenure alarm disarm";
 
 const DEFRAG: &str = "\
-Members go on serving meanwhile.
+Members keep serving requests during defragmentation.
 
 Examples:
   tenure defrag --cluster";
@@ -49,7 +49,7 @@ pub struct Compact {
     /// The oldest revision that can still be read afterwards
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     revision: i64,
-    /// Return only once the space is free for new data
+    /// Wait until the space has been freed
     #[arg(long)]
     physical: bool,
     #[command(flatten)]
@@ -68,10 +68,10 @@ impl Compact {
 #[derive(Subcommand)]
 #[command(after_help = ALARM)]
 pub enum Alarm {
-    /// Show the alarms that are raised
+    /// List active alarms
     #[command(visible_alias = "list")]
     Ls(AlarmLs),
-    /// Take back all alarms, once their causes are gone
+    /// Clear all alarms; resolve their causes first
     Disarm(Disarm),
 }
 
@@ -129,7 +129,7 @@ async fn alarms(endpoints: &Endpoints, action: AlarmAction) -> Result<Vec<AlarmM
 #[derive(Args)]
 #[command(after_help = DEFRAG)]
 pub struct Defrag {
-    /// All members of the cluster, not only those that --endpoints names
+    /// Defragment all cluster members, not only those in --endpoints
     #[arg(long)]
     cluster: bool,
     #[command(flatten)]
@@ -143,31 +143,34 @@ impl Defrag {
         if self.cluster {
             client = everybody(&client, &self.endpoints).await?;
         }
-        let mut failed = None;
+
+        let mut last_failure = None;
         for address in client.endpoints() {
-            let began = Instant::now();
+            let started = Instant::now();
             match defragment(&self.endpoints, address).await {
-                Ok(()) => say(&format!("defragmented {address} in {:.1} s", began.elapsed().as_secs_f64()))?,
+                Ok(()) => {
+                    say(&format!("defragmented {address} in {:.1} s", started.elapsed().as_secs_f64()))?
+                }
                 Err(failure) => {
                     say(&output::line(&format!("{address} was not defragmented: {failure}")))?;
-                    failed = Some(failure);
+                    last_failure = Some(failure);
                 }
             }
         }
-        failed.map_or(Ok(()), Err)
+        last_failure.map_or(Ok(()), Err)
     }
 }
 
 async fn defragment(endpoints: &Endpoints, address: &str) -> Result<(), Failure> {
     let channel = endpoints.connect_to(address).await?;
-    let done = MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await;
-    done.map(|_| ()).map_err(|status| refused(&status))
+    let result = MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await;
+    result.map(|_| ()).map_err(|status| refused(&status))
 }
 
 #[derive(Args)]
 #[command(after_help = MOVE_LEADER)]
 pub struct MoveLeader {
-    /// The member that is to lead: its id or its name, as `tenure member ls` shows them
+    /// ID or name of the new leader, as shown by `tenure member ls`
     member: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -178,39 +181,39 @@ impl MoveLeader {
         let client = self.endpoints.client()?;
         let members = client.members().list().await?;
         let target = find(&members, &self.member)?;
+
         let found = match leader(&client).await {
             Some(leader) => Some(leader),
             None => leader(&everybody(&client, &self.endpoints).await?).await,
         };
         let (leader, address) = found.ok_or_else(|| {
-            let text =
-                "no member that answers leads; `tenure endpoint status --cluster` shows how each one is";
+            let text = "the leader is not reachable; see `tenure endpoint status --cluster`";
             Failure::unreachable(text)
         })?;
         if leader == target {
             return say(&format!("{} leads already", output::line(&self.member)));
         }
+
         let channel = self.endpoints.connect_to(&address).await?;
-        let moved =
+        let response =
             MaintenanceClient::new(channel).move_leader(MoveLeaderRequest { target_id: target }).await;
-        moved.map_err(|status| refused(&status))?;
+        response.map_err(|status| refused(&status))?;
         say(&format!("{} leads", output::line(&self.member)))
     }
 }
 
-/// Returns the ID of the member whose ID or name is `wanted`.
-fn find(members: &[Member], wanted: &str) -> Result<u64, Failure> {
-    let id = u64::from_str_radix(wanted, 16).ok();
-    let named = |member: &&Member| member.name == wanted || Some(member.id) == id;
-    let mut found = members.iter().filter(named);
+/// Returns the ID of the member whose ID or name is `id_or_name`.
+fn find(members: &[Member], id_or_name: &str) -> Result<u64, Failure> {
+    let id = u64::from_str_radix(id_or_name, 16).ok();
+    let is_match = |member: &&Member| member.name == id_or_name || Some(member.id) == id;
+    let mut found = members.iter().filter(is_match);
+
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member.id),
         (Some(_), Some(_)) => {
-            Err(Failure::failed(format!("several members are called {wanted}; give an id")))
+            Err(Failure::failed(format!("member name {id_or_name} is ambiguous; use the member ID")))
         }
-        (None, _) => {
-            Err(Failure::failed(format!("there is no member {wanted}; `tenure member ls` shows all")))
-        }
+        (None, _) => Err(Failure::failed(format!("member {id_or_name} not found; see `tenure member ls`"))),
     }
 }
 
@@ -218,8 +221,8 @@ fn find(members: &[Member], wanted: &str) -> Result<u64, Failure> {
 async fn leader(members: &Client) -> Option<(u64, String)> {
     members.status().await.into_iter().find_map(|member| {
         let status = member.status.ok()?;
-        let own = status.header.as_ref()?.member_id;
-        (own == status.leader).then_some((own, member.address))
+        let member_id = status.header.as_ref()?.member_id;
+        (member_id == status.leader).then_some((member_id, member.address))
     })
 }
 

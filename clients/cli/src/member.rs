@@ -1,8 +1,8 @@
-//! The noun `member`, with verbs that manage the cluster's members.
+//! The `member` subcommands, which manage the cluster membership.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tenure_client::proto::etcdserverpb::Member as Known;
+use tenure_client::proto::etcdserverpb::Member as MemberInfo;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -10,16 +10,16 @@ use crate::output::{self, Format, say};
 
 #[derive(Subcommand)]
 pub enum Member {
-    /// The members of the cluster
+    /// List the cluster members
     #[command(visible_alias = "list")]
     Ls(Ls),
-    /// Add a member; it is to be started with what this prints
+    /// Add a member and print the command that starts it
     Add(Add),
     /// Remove a member
     Remove(One),
-    /// Change the addresses at which the other members call a member
+    /// Change a member's peer URLs
     Update(Update),
-    /// Let a learner vote
+    /// Promote a learner to a voting member
     Promote(One),
 }
 
@@ -36,10 +36,10 @@ pub struct Ls {
 pub struct Add {
     /// The new member's name
     name: String,
-    /// Its peer URLs, separated by commas
+    /// Comma-separated peer URLs of the new member
     #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
     peer_urls: Vec<String>,
-    /// It learns, and does not vote before it is promoted
+    /// Add the member as a non-voting learner
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
@@ -48,10 +48,10 @@ pub struct Add {
 
 #[derive(Args)]
 pub struct Update {
-    /// In hexadecimal, as `tenure member ls` shows it
+    /// Member ID in hexadecimal, as shown by `tenure member ls`
     #[arg(value_parser = id)]
     id: u64,
-    /// Its new peer URLs, separated by commas
+    /// New peer URLs, separated by commas
     #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
     peer_urls: Vec<String>,
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub struct Update {
 
 #[derive(Args)]
 pub struct One {
-    /// In hexadecimal, as `tenure member ls` shows it
+    /// Member ID in hexadecimal, as shown by `tenure member ls`
     #[arg(value_parser = id)]
     id: u64,
     #[command(flatten)]
@@ -68,7 +68,7 @@ pub struct One {
 }
 
 fn id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|_| "an id is a number in hexadecimal".into())
+    u64::from_str_radix(text, 16).map_err(|_| "expected a hexadecimal ID".into())
 }
 
 impl Member {
@@ -78,13 +78,14 @@ impl Member {
                 let members = ls.endpoints.client()?.members().list().await?;
                 let rows = members.iter().map(row).collect();
                 let json = members.iter().map(member_json).collect();
-                let head = &["ID", "NAME", "PEER-URLS", "CLIENT-URLS", "ROLE"];
-                output::print_all(ls.output, head, rows, Value::Array(json))
+                let header = &["ID", "NAME", "PEER-URLS", "CLIENT-URLS", "ROLE"];
+                output::print_all(ls.output, header, rows, Value::Array(json))
             }
             Member::Add(add) => {
                 let peer_urls = add.peer_urls.join(",");
-                let (added, all) = add.endpoints.client()?.members().add(add.peer_urls, add.learner).await?;
-                let cluster = initial_cluster(&all, added, &add.name);
+                let (added, members) =
+                    add.endpoints.client()?.members().add(add.peer_urls, add.learner).await?;
+                let cluster = initial_cluster(&members, added, &add.name);
                 say(&format!(
                     "member {added:x} added; start it with the following, and with --listen-client-urls and \
                      --advertise-client-urls of its own\n  tenured --name {} --listen-peer-urls {peer_urls} \
@@ -93,16 +94,16 @@ impl Member {
                     add.name
                 ))
             }
-            Member::Remove(one) => {
-                one.endpoints.client()?.members().remove(one.id).await?;
+            Member::Remove(args) => {
+                args.endpoints.client()?.members().remove(args.id).await?;
                 say("removed")
             }
             Member::Update(update) => {
                 update.endpoints.client()?.members().update(update.id, update.peer_urls).await?;
                 say("updated")
             }
-            Member::Promote(one) => {
-                one.endpoints.client()?.members().promote(one.id).await?;
+            Member::Promote(args) => {
+                args.endpoints.client()?.members().promote(args.id).await?;
                 say("promoted")
             }
         }
@@ -111,19 +112,20 @@ impl Member {
 
 /// Returns the `--initial-cluster` value for a member that was added. Members that have not started
 /// yet have no name, so their ID is used instead. Servers compare only the addresses.
-fn initial_cluster(members: &[Known], added: u64, name: &str) -> String {
-    let named = |member: &Known| match (member.id == added, member.name.is_empty()) {
+fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
+    let name_of = |member: &MemberInfo| match (member.id == added, member.name.is_empty()) {
         (true, _) => name.to_owned(),
         (false, true) => format!("{:x}", member.id),
         (false, false) => member.name.clone(),
     };
+
     let pairs = members.iter().flat_map(|member| {
-        member.peer_urls.iter().map(|url| format!("{}={url}", named(member))).collect::<Vec<_>>()
+        member.peer_urls.iter().map(|url| format!("{}={url}", name_of(member))).collect::<Vec<_>>()
     });
     pairs.collect::<Vec<_>>().join(",")
 }
 
-fn row(member: &Known) -> Vec<String> {
+fn row(member: &MemberInfo) -> Vec<String> {
     let name = if member.name.is_empty() { "(not started)" } else { &member.name };
     let role = if member.is_learner { "learner" } else { "voter" };
     vec![
@@ -135,7 +137,7 @@ fn row(member: &Known) -> Vec<String> {
     ]
 }
 
-fn member_json(member: &Known) -> Value {
+fn member_json(member: &MemberInfo) -> Value {
     json!({
         "id": format!("{:x}", member.id),
         "name": member.name,
@@ -152,14 +154,15 @@ mod tests {
     /// The printed list must be valid as a flag, even if two members were added before either was
     /// started.
     #[test]
-    fn every_member_in_the_printed_list_has_a_name() {
-        let member = |id, name: &str, port| Known {
+    fn initial_cluster_names_unstarted_members() {
+        let member = |id, name: &str, port| MemberInfo {
             id,
             name: name.to_owned(),
             peer_urls: vec![format!("http://127.0.0.1:{port}")],
-            ..Known::default()
+            ..MemberInfo::default()
         };
         let members = [member(1, "a", 1), member(0x1f, "", 2), member(3, "", 3)];
+
         let expected = "a=http://127.0.0.1:1,1f=http://127.0.0.1:2,n5=http://127.0.0.1:3";
         assert_eq!(initial_cluster(&members, 3, "n5"), expected);
     }

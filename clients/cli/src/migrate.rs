@@ -1,5 +1,5 @@
-//! The verb `migrate`, which copies an etcd cluster into Tenure, either while it runs or from a
-//! snapshot file.
+//! The subcommand `migrate`, which copies an etcd cluster into Tenure, either while it runs or from
+//! a snapshot file.
 //!
 //! ```text
 //! source   reads keys                    target      writes keys      leases   copies leases and keeps them alive
@@ -41,15 +41,17 @@ use revisions::Revisions;
 use source::{Broken, Source, Span};
 
 const EXAMPLES: &str = "\
-Copies users, roles, keys, values and leases as they are at one revision, then writes each change as it happens, until Ctrl-C (or SIGTERM) cuts
-over: what had happened until then is written, and both sides are compared. Revisions and versions are the target's own.
-A Tenure target first raises its revision above the source's, so that fencing tokens keep rising, and compacts its history unless
---prefix or --keep-others leaves it data of its own.
+Copies users, roles, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
+starts the cutover: pending changes are written and both sides are compared. The target assigns its
+own revisions and versions. A Tenure target first raises its revision above the source's, so that
+fencing tokens keep increasing. It also compacts its history, unless --prefix or --keep-others
+preserves existing data.
 
-Leases keep their ids where the target has no lease of that id, get the time that is left (their full TTL if more than half is),
-and are renewed there for as long as they are at the source.
+Leases keep their IDs unless the target already uses them. They get their remaining TTL, or the full
+TTL if more than half remains, and are renewed for as long as they are renewed at the source.
 
-A running etcd does not show passwords, a snapshot file has them. A user or role that the target has is kept.
+Passwords can be copied from a snapshot file, but not from a running etcd. Existing users and roles
+of the target are kept.
 
 To cut over: stop the writers, Ctrl-C, wait for \"both sides agree\", start the writers with the new addresses.
 
@@ -57,7 +59,7 @@ Examples:
   tenure migrate --from 10.0.0.9:2379 --to 127.0.0.1:2379
   tenure migrate --from 10.0.0.9:2379 --prefix config/ --once
   tenure migrate --from-snapshot backup.db
-  tenure migrate --from 127.0.0.1:2379 --to 10.0.0.9:2379 --again --until-caught-up    the way back";
+  tenure migrate --from 127.0.0.1:2379 --to 10.0.0.9:2379 --again --until-caught-up    # roll back";
 
 /// Maximum number of passes. A pass restarts if its revision is compacted meanwhile.
 const PASSES_MAX: usize = 5;
@@ -68,7 +70,7 @@ pub struct Migrate {
     /// Client addresses of the etcd to copy, separated by commas
     #[arg(long, value_name = "HOST:PORT,...", required_unless_present = "from_snapshot")]
     from: Option<String>,
-    /// A file by `etcdctl snapshot save`, or an etcd's member/snap/db while it is stopped
+    /// Snapshot from `etcdctl snapshot save`, or the member/snap/db file of a stopped etcd
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "once", "until_caught_up"])]
     from_snapshot: Option<PathBuf>,
     /// Client addresses of the members to copy to, separated by commas
@@ -80,19 +82,20 @@ pub struct Migrate {
         default_value = "127.0.0.1:2379"
     )]
     to: String,
-    /// Only keys that begin with PREFIX
+    /// Copy only keys with this prefix
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Do not follow: stop after the copy
+    /// Exit after the initial copy, without replicating later changes
     #[arg(long, conflicts_with = "until_caught_up")]
     once: bool,
-    /// Follow, and cut over by itself as soon as all is written that had happened
+    /// Cut over automatically once the target has caught up
     #[arg(long)]
     until_caught_up: bool,
-    /// The target was filled before: overwrite what differs, and remove what the source does not have
+    /// Resynchronize a non-empty target: overwrite differing keys and delete keys that are not in
+    /// the source
     #[arg(long)]
     again: bool,
-    /// Overwrite what differs, and leave keys that the source does not have
+    /// Overwrite differing keys, but keep keys that are not in the source
     #[arg(long, conflicts_with = "again")]
     keep_others: bool,
     #[command(flatten)]
@@ -106,16 +109,16 @@ pub struct Migrate {
 /// Access to the source. The flags without `from` are for the target.
 #[derive(Args)]
 struct Access {
-    /// The user to act as at the source
+    /// User to authenticate as at the source
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<String>,
-    /// Certificates of the authorities to trust at the source
+    /// Trusted CA certificates for the source
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
     /// Certificate to present to the source
     #[arg(long, value_name = "FILE", requires = "from_key")]
     from_cert: Option<PathBuf>,
-    /// Private key of that certificate
+    /// Private key for --from-cert
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
 }
@@ -135,113 +138,118 @@ impl Migrate {
                 Source::Live(other(source, &target)?)
             }
         };
+
         answers(&target, "target").await?;
         if let Source::Live(source) = &source {
             answers(source, "source").await?;
         }
+
         let leases = Leases::new(source.clone(), target.clone());
-        let span = Span::of_prefix(&self.prefix);
-        let sides = Sides { source, target, leases, span, keep_others: self.keep_others };
-        let mut empty = interruptible(&mut signals, self.admitted(&sides)).await?;
+        let range = Span::of_prefix(&self.prefix);
+        let migration = Sides { source, target, leases, span: range, keep_others: self.keep_others };
+        let mut empty = interruptible(&mut signals, self.admitted(&migration)).await?;
         if self.prefix.is_empty() {
-            interruptible(&mut signals, users::copy(&sides.source, &sides.target)).await?;
+            interruptible(&mut signals, users::copy(&migration.source, &migration.target)).await?;
         }
 
         let replaces_all = self.prefix.is_empty() && !self.keep_others;
-        let mut revisions = interruptible(&mut signals, Revisions::new(&sides, replaces_all)).await?;
+        let mut revisions = interruptible(&mut signals, Revisions::new(&migration, replaces_all)).await?;
         let revision = loop {
-            interruptible(&mut signals, revisions.raise(&sides)).await?;
-            let copied = interruptible(&mut signals, self.copy(&sides, empty)).await?;
-            if self.once || matches!(sides.source, Source::File(_)) {
+            interruptible(&mut signals, revisions.raise(&migration)).await?;
+            let copied = interruptible(&mut signals, self.copy(&migration, empty)).await?;
+            if self.once || matches!(migration.source, Source::File(_)) {
                 break copied;
             }
             if !self.until_caught_up {
                 output::say("following; Ctrl-C or SIGTERM cuts over")?;
             }
-            match sides.follow(copied, self.until_caught_up, &mut signals).await? {
+            match migration.follow(copied, self.until_caught_up, &mut signals).await? {
                 Followed::Until(revision) => break revision,
                 Followed::Compacted => {
-                    warn("what was to be told next was compacted at the source; copying anew");
+                    warn("the source compacted changes that were not replicated yet; restarting the copy");
                     empty = false;
                 }
             }
         };
 
         // The source may have overtaken the target meanwhile.
-        interruptible(&mut signals, revisions.raise(&sides)).await?;
-        self.end(&sides, revision, &mut signals).await
+        interruptible(&mut signals, revisions.raise(&migration)).await?;
+        self.end(&migration, revision, &mut signals).await
     }
 
     /// Checks that the target may be written. Returns whether it is empty.
-    async fn admitted(&self, sides: &Sides) -> Result<bool, Failure> {
-        let empty = sides.target_is_empty().await.map_err(unbroken)?;
+    async fn admitted(&self, migration: &Sides) -> Result<bool, Failure> {
+        let empty = migration.target_is_empty().await.map_err(unbroken)?;
         if empty || self.again || self.keep_others {
             return Ok(empty);
         }
-        let found = compared(sides, sides.source.revision().await?).await?;
-        if found.different + found.others == 0 {
+
+        let comparison = compared(migration, migration.source.revision().await?).await?;
+        if comparison.different + comparison.others == 0 {
             return Ok(false);
         }
+
         Err(Failure::failed(format!(
-            "the target has {} keys that the source does not have and {} with other values (the first that differs: {}); nothing was \
-             written. --again brings the target to what the source has, --keep-others leaves what only the target has",
-            found.others,
-            found.different,
-            found.first.unwrap_or_default()
+            "the target has {} keys that the source does not have and {} with different values (first: {}); \
+             nothing was written. Use --again to mirror the source, or --keep-others to keep the extra keys",
+            comparison.others,
+            comparison.different,
+            comparison.first.unwrap_or_default()
         )))
     }
 
     /// Copies the source in one pass. Returns the source revision that the target then matches.
-    async fn copy(&self, sides: &Sides, mut empty: bool) -> Result<i64, Failure> {
-        let began = Instant::now();
+    async fn copy(&self, migration: &Sides, mut empty: bool) -> Result<i64, Failure> {
+        let started = Instant::now();
         for _ in 0..PASSES_MAX {
-            let revision = sides.source.revision().await?;
-            let copied = match sides.copy(revision, empty).await {
+            let revision = migration.source.revision().await?;
+            let copied = match migration.copy(revision, empty).await {
                 Ok(copied) => copied,
                 Err(Broken::Compacted) => {
-                    warn(&format!("revision {revision} was compacted at the source; copying anew"));
+                    warn(&format!("revision {revision} was compacted at the source; restarting the copy"));
                     empty = false;
                     continue;
                 }
                 Err(Broken::Failed(failure)) => return Err(failure),
             };
+
             if self.prefix.is_empty() {
-                sides.leases.learn_all().await?;
+                migration.leases.learn_all().await?;
             }
             if copied.reserved > 0 {
-                warn(&format!(
-                    "{} keys below /_tenure/ were left out: that is the server's own room",
-                    copied.reserved
-                ));
+                warn(&format!("skipped {} keys with the reserved prefix /_tenure/", copied.reserved));
             }
+
             output::say(&format!(
                 "copied revision {revision}: {} keys, {}, {} leases; written {}, removed {}, in {:.1} s",
                 copied.keys,
                 output::bytes(copied.bytes),
-                sides.leases.count(),
+                migration.leases.count(),
                 copied.written.puts,
                 copied.written.deletes,
-                began.elapsed().as_secs_f64()
+                started.elapsed().as_secs_f64()
             ))?;
             return Ok(revision);
         }
+
         Err(Failure::failed(format!(
-            "the source is compacted faster than it can be read, {PASSES_MAX} times; suspend its compaction meanwhile"
+            "the source was compacted during all {PASSES_MAX} copy attempts; pause its compaction and retry"
         )))
     }
 
     /// Compares both sides, copies the differences once if there are any, and reports whether both
     /// sides agree.
-    async fn end(&self, sides: &Sides, revision: i64, signals: &mut Signals) -> Result<(), Failure> {
+    async fn end(&self, migration: &Sides, revision: i64, signals: &mut Signals) -> Result<(), Failure> {
         interruptible(signals, async {
-            let mut found = compared(sides, revision).await?;
-            if !found.agrees() {
-                warn(&format!("{}; copying what differs", found.differences()));
-                let revision = self.copy(sides, false).await?;
-                found = compared(sides, revision).await?;
+            let mut comparison = compared(migration, revision).await?;
+            if !comparison.agrees() {
+                warn(&format!("{}; copying the differences", comparison.differences()));
+                let revision = self.copy(migration, false).await?;
+                comparison = compared(migration, revision).await?;
             }
-            sides.leases.end_the_ended().await?;
-            found.say()
+
+            migration.leases.end_the_ended().await?;
+            comparison.say()
         })
         .await
     }
@@ -250,7 +258,7 @@ impl Migrate {
 impl Comparison {
     fn differences(&self) -> String {
         format!(
-            "missing at the target: {}, different: {}, only there: {} (the first: {})",
+            "missing at the target: {}, different: {}, only at the target: {} (first: {})",
             self.missing,
             self.different,
             self.others,
@@ -266,35 +274,35 @@ impl Comparison {
         if self.ended > 0 {
             output::say(&format!("not counted: {} keys whose leases ended meanwhile", self.ended))?;
         }
-        match self.agrees() {
-            true => output::say("both sides agree"),
-            false => Err(Failure::failed(format!(
-                "the two sides differ: {}; does anybody write to them? The same with --again brings the difference",
+
+        if self.agrees() {
+            output::say("both sides agree")
+        } else {
+            Err(Failure::failed(format!(
+                "source and target differ: {}; stop all writers and rerun with --again",
                 self.differences()
-            ))),
+            )))
         }
     }
 }
 
 /// Compares the target's current state with the source at `revision`, or at a newer revision if
 /// that one is compacted.
-async fn compared(sides: &Sides, mut revision: i64) -> Result<Comparison, Failure> {
+async fn compared(migration: &Sides, mut revision: i64) -> Result<Comparison, Failure> {
     for _ in 0..PASSES_MAX {
-        match sides.compare(revision).await {
-            Ok(found) => return Ok(found),
-            Err(Broken::Compacted) => revision = sides.source.revision().await?,
+        match migration.compare(revision).await {
+            Ok(comparison) => return Ok(comparison),
+            Err(Broken::Compacted) => revision = migration.source.revision().await?,
             Err(Broken::Failed(failure)) => return Err(failure),
         }
     }
-    Err(Failure::failed(
-        "the source is compacted faster than it can be compared; suspend its compaction meanwhile",
-    ))
+    Err(Failure::failed("the source was compacted during every comparison; pause its compaction and retry"))
 }
 
-fn unbroken(broken: Broken) -> Failure {
-    match broken {
+fn unbroken(error: Broken) -> Failure {
+    match error {
         Broken::Failed(failure) => failure,
-        Broken::Compacted => Failure::failed("the target compacts what it has while it is read; try again"),
+        Broken::Compacted => Failure::failed("the target was compacted during the read; retry"),
     }
 }
 
@@ -304,7 +312,7 @@ async fn interruptible<T>(
 ) -> Result<T, Failure> {
     tokio::select! {
         signal = signals.next() => Err(stopped(signals::name(signal))),
-        done = work => done,
+        result = work => result,
     }
 }
 
@@ -322,25 +330,26 @@ fn client(addresses: &str, certificates: &Certificates, login: &Login) -> Result
 
 /// Checks that a member of this side answers. At the start there are no retries.
 async fn answers(client: &Client, side: &str) -> Result<(), Failure> {
-    let mut complaints = Vec::new();
+    let mut errors = Vec::new();
     for member in client.status().await {
         match member.status {
             Ok(_) => return Ok(()),
-            Err(error) => complaints.push(error.to_string()),
+            Err(error) => errors.push(error.to_string()),
         }
     }
-    Err(Failure::unreachable(format!("no member of the {side} answered: {}", complaints.join(", "))))
+    Err(Failure::unreachable(format!("no member of the {side} is reachable: {}", errors.join(", "))))
 }
 
 /// Returns the client for the source, which must not be the target.
 fn other(source: Client, target: &Client) -> Result<Client, Failure> {
-    let bare = |address: &str| {
+    let normalize = |address: &str| {
         let address = address.rsplit_once("//").map_or(address, |(_, address)| address);
         address.replace("localhost", "127.0.0.1")
     };
-    let targets: Vec<String> = target.endpoints().into_iter().map(bare).collect();
-    match source.endpoints().into_iter().find(|address| targets.contains(&bare(address))) {
-        Some(address) => Err(Failure::failed(format!("{address} is both source and target; give --to"))),
+    let targets: Vec<String> = target.endpoints().into_iter().map(normalize).collect();
+
+    match source.endpoints().into_iter().find(|address| targets.contains(&normalize(address))) {
+        Some(address) => Err(Failure::failed(format!("{address} is both source and target; set --to"))),
         None => Ok(source),
     }
 }
@@ -348,9 +357,7 @@ fn other(source: Client, target: &Client) -> Result<Client, Failure> {
 fn open(path: &std::path::Path) -> Result<EtcdFile, Failure> {
     let file = EtcdFile::open(path)?;
     if !file.was_summed {
-        warn(
-            "the file ends without a checksum, so it is a database and not a snapshot: was its etcd stopped?",
-        );
+        warn("the file is a database without a checksum, not a snapshot; make sure that etcd was stopped");
     }
     Ok(file)
 }

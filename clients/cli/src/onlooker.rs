@@ -1,5 +1,5 @@
 //! Progress display while waiting for a lock: its holder, when it will be free, and the waiters
-//! ahead. Nothing is drawn if standard error is not a terminal or if this program runs in the
+//! ahead. Nothing is drawn if standard error is not a terminal or if this process runs in the
 //! shell's background.
 
 use std::convert::Infallible;
@@ -25,11 +25,12 @@ const LINES: usize = 4;
 const CLEAR_MAX: Duration = Duration::from_millis(200);
 
 /// Shows the state of the lock for as long as the future is polled. `session` identifies this
-/// client's place in the queue.
+/// client's position in the queue.
 pub async fn look_on(client: &Client, name: &str, session: i64) -> Infallible {
     if !std::io::stderr().is_terminal() {
         return std::future::pending().await;
     }
+
     let screen = Screen::start();
     loop {
         if in_foreground()
@@ -56,11 +57,11 @@ struct Screen {
 
 impl Screen {
     fn start() -> Screen {
-        let (texts, shown) = sync_channel(1);
-        let (done, cleared) = sync_channel(0);
+        let (texts, updates) = sync_channel(1);
+        let (cleared_sender, cleared) = sync_channel(0);
         tokio::task::spawn_blocking(move || {
-            draw(&shown);
-            drop(done);
+            draw(&updates);
+            drop(cleared_sender);
         });
         Screen { texts: Some(texts), cleared }
     }
@@ -82,40 +83,46 @@ impl Drop for Screen {
     }
 }
 
-fn draw(shown: &Receiver<Vec<String>>) {
-    let all = MultiProgress::new();
+fn draw(updates: &Receiver<Vec<String>>) {
+    let display = MultiProgress::new();
     let style = |template| ProgressStyle::with_template(template).expect("a constant template");
-    let line = |at| {
-        let template = if at == 0 { "{spinner} {wide_msg}" } else { "  {wide_msg}" };
-        all.add(ProgressBar::new_spinner().with_style(style(template)))
+    let line = |index| {
+        let template = if index == 0 { "{spinner} {wide_msg}" } else { "  {wide_msg}" };
+        display.add(ProgressBar::new_spinner().with_style(style(template)))
     };
     let lines: Vec<ProgressBar> = (0..LINES).map(line).collect();
-    while let Ok(mut texts) = shown.recv() {
+
+    while let Ok(mut texts) = updates.recv() {
         texts.resize(LINES, String::new());
         for (line, text) in lines.iter().zip(texts) {
             line.set_message(text);
             line.tick();
         }
     }
+
     // Clearing fails only if the terminal is gone.
-    let _ = all.clear();
+    let _ = display.clear();
 }
 
 fn lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<String> {
     let waiters = &state.waiters;
-    let place = waiters.iter().position(|waiter| waiter.session_id == session);
-    let (first, since) = match place {
-        Some(place) => (&waiters[..place], format!(" for {}", span::ago(waiters[place].since_unix_ms))),
+    let position = waiters.iter().position(|waiter| waiter.session_id == session);
+    let (ahead, since) = match position {
+        Some(position) => {
+            (&waiters[..position], format!(" for {}", span::ago(waiters[position].since_unix_ms)))
+        }
         None => (&waiters[..], String::new()),
     };
-    let place = place.map(|place| format!(", place {} of {} in line", place + 1, waiters.len()));
-    let mut lines = vec![format!("waiting for {name}{since}{}", place.unwrap_or_default())];
+
+    let position =
+        position.map(|position| format!(", position {} of {} in the queue", position + 1, waiters.len()));
+    let mut lines = vec![format!("waiting for {name}{since}{}", position.unwrap_or_default())];
     lines.extend(obstacle(state));
-    lines.push(match first {
-        [] => "nobody waits before this".to_owned(),
-        first => format!("before this: {}", named(first)),
+    lines.push(match ahead {
+        [] => "no waiters ahead".to_owned(),
+        ahead => format!("waiters ahead: {}", named(ahead)),
     });
-    lines.iter().map(|words| output::line(words)).collect()
+    lines.iter().map(|text| output::line(text)).collect()
 }
 
 /// Returns what currently prevents the grant, and when that ends.
@@ -124,38 +131,39 @@ fn obstacle(state: &InspectLockResponse) -> Vec<String> {
         let others = state.holders.len() - 1;
         let others = if others > 0 { format!(" and {others} more") } else { String::new() };
         let shared = if holder.mode() == LockMode::Shared { " shared" } else { "" };
-        let who = whoami::show(&holder.labels, &holder.owner_id);
+        let name = whoami::show(&holder.labels, &holder.owner_id);
         let command = holder.labels.get("command").map(|command| format!(": {command}")).unwrap_or_default();
-        let free = match holder.remaining_s {
-            0.. => format!("in {} if that is dead", span::left(holder.remaining_s)),
-            _ => "or when its session runs out".to_owned(),
+        let expiry = match holder.remaining_s {
+            0.. => format!("or in {} if the holder is dead", span::left(holder.remaining_s)),
+            _ => "or when the holder's session expires".to_owned(),
         };
         return vec![
-            format!("held{shared} by {who}{others} for {}{command}", span::ago(holder.since_unix_ms)),
-            format!("free when that ends; {free}"),
+            format!("held{shared} by {name}{others} for {}{command}", span::ago(holder.since_unix_ms)),
+            format!("available on release, {expiry}"),
         ];
     }
+
     if let Some(holder) = state.lock.as_ref().and_then(|lock| lock.revoked.first()) {
         return vec![why::revoked(holder)];
     }
     match state.lock.as_ref().and_then(|lock| lock.delay.as_ref()) {
         Some(delay) => vec![
-            format!("held by nobody since {} was lost, which asked for a delay", delay.lost_owner_id),
+            format!("lock delay active: holder {} was lost", delay.lost_owner_id),
             format!("free in {}", span::left(delay.remaining_s)),
         ],
-        None => vec!["held by nobody; it is handed on".to_owned()],
+        None => vec!["being granted to the next waiter".to_owned()],
     }
 }
 
 fn named(waiters: &[LockWaiter]) -> String {
-    let who = |waiter: &LockWaiter| {
-        let who = whoami::show(&waiter.labels, &waiter.owner_id);
-        format!("{who} for {}", span::ago(waiter.since_unix_ms))
+    let describe = |waiter: &LockWaiter| {
+        let name = whoami::show(&waiter.labels, &waiter.owner_id);
+        format!("{name} for {}", span::ago(waiter.since_unix_ms))
     };
-    let named: Vec<String> = waiters.iter().take(NAMED_MAX).map(who).collect();
+    let names: Vec<String> = waiters.iter().take(NAMED_MAX).map(describe).collect();
     match waiters.len().saturating_sub(NAMED_MAX) {
-        0 => named.join(", "),
-        more => format!("{} and {more} more", named.join(", ")),
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
     }
 }
 
@@ -176,19 +184,24 @@ mod tests {
     }
 
     #[test]
-    fn it_says_who_holds_who_comes_first_and_when_it_is_free() {
+    fn progress_shows_holder_queue_and_expiry() {
         let waiters = (1..=6).map(waiter).collect();
         let held = InspectLockResponse { holders: vec![holder("h")], waiters, ..Default::default() };
         let shown = lines("jobs", &held, 6);
-        assert!(shown[0].starts_with("waiting for jobs for ") && shown[0].ends_with("place 6 of 6 in line"));
-        assert!(shown[1].starts_with("held by h for ") && shown[1].ends_with(": sleep 60"), "{shown:?}");
-        assert_eq!(shown[2], "free when that ends; in 12s if that is dead");
+
         assert!(
-            shown[3].starts_with("before this: w1 for ") && shown[3].ends_with(" and 2 more"),
+            shown[0].starts_with("waiting for jobs for ")
+                && shown[0].ends_with("position 6 of 6 in the queue")
+        );
+        assert!(shown[1].starts_with("held by h for ") && shown[1].ends_with(": sleep 60"), "{shown:?}");
+        assert_eq!(shown[2], "available on release, or in 12s if the holder is dead");
+        assert!(
+            shown[3].starts_with("waiters ahead: w1 for ") && shown[3].ends_with(" and 2 more"),
             "{shown:?}"
         );
-        assert_eq!(lines("jobs", &held, 1)[3], "nobody waits before this");
+        assert_eq!(lines("jobs", &held, 1)[3], "no waiters ahead");
         assert_eq!(lines("jobs", &held, 7)[0], "waiting for jobs");
+
         let delay = LockDelay { remaining_s: 9, lost_owner_id: "gone".into(), ..LockDelay::default() };
         let lock = Some(LockSummary { delay: Some(delay), ..LockSummary::default() });
         let delayed = lines("jobs", &InspectLockResponse { lock, ..Default::default() }, 1);

@@ -42,40 +42,45 @@ impl Fact {
 }
 
 /// Prints the properties of one result, as lines or as one JSON object.
-pub fn print(format: Format, facts: Vec<Fact>) -> Result<(), Failure> {
+pub fn print(format: Format, fields: Vec<Fact>) -> Result<(), Failure> {
     let text = match format {
         Format::Json => {
             let object: Map<String, Value> =
-                facts.into_iter().map(|fact| (fact.key.to_owned(), fact.value)).collect();
+                fields.into_iter().map(|field| (field.key.to_owned(), field.value)).collect();
             return say_json(&Value::Object(object));
         }
         Format::Table => {
-            let width = facts.iter().map(|fact| fact.label.len()).max().unwrap_or(0);
-            let line = |fact: Fact| {
-                let value = match fact.value {
+            let width = fields.iter().map(|field| field.label.len()).max().unwrap_or(0);
+            let line = |field: Fact| {
+                let value = match field.value {
                     Value::String(text) => line(&text),
                     other => other.to_string(),
                 };
-                format!("{:width$}  {value} {}", fact.label, line(&fact.note)).trim_end().to_owned()
+                format!("{:width$}  {value} {}", field.label, line(&field.note)).trim_end().to_owned()
             };
-            facts.into_iter().map(line).collect::<Vec<_>>().join("\n")
+            fields.into_iter().map(line).collect::<Vec<_>>().join("\n")
         }
     };
     say(&text)
 }
 
 /// Prints results of one kind, as a table with a header or as JSON.
-pub fn print_all(format: Format, head: &[&str], rows: Vec<Vec<String>>, json: Value) -> Result<(), Failure> {
+pub fn print_all(
+    format: Format,
+    header: &[&str],
+    rows: Vec<Vec<String>>,
+    json: Value,
+) -> Result<(), Failure> {
     match format {
         Format::Json => say_json(&json),
-        Format::Table => say(&table(head, rows)),
+        Format::Table => say(&table(header, rows)),
     }
 }
 
 /// Returns a table with a header. Each column is as wide as its widest cell, and two spaces
 /// separate columns.
-pub fn table(head: &[&str], rows: Vec<Vec<String>>) -> String {
-    Columns::default().lines(Some(head), rows)
+pub fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
+    Columns::default().lines(Some(header), rows)
 }
 
 /// Maximum width to which cells are padded. Longer cells are printed whole.
@@ -87,16 +92,18 @@ pub struct Columns(Vec<usize>);
 
 impl Columns {
     /// Returns the lines of the next part. Columns never become narrower than in earlier parts.
-    pub fn lines(&mut self, head: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
-        let head = head.map(|head| head.iter().map(|title| (*title).to_owned()).collect());
-        let rows = head.into_iter().chain(rows);
+    pub fn lines(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
+        let header = header.map(|header| header.iter().map(|title| (*title).to_owned()).collect());
+        let rows = header.into_iter().chain(rows);
         let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| line(cell)).collect()).collect();
+
         for row in &rows {
             self.0.resize(self.0.len().max(row.len()), 0);
             for (width, cell) in self.0.iter_mut().zip(row) {
                 *width = cell.chars().count().min(COLUMN_WIDTH_MAX).max(*width);
             }
         }
+
         let line = |row: &Vec<String>| {
             let cells = row.iter().zip(&self.0).map(|(cell, width)| format!("{cell:width$}"));
             cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
@@ -117,6 +124,7 @@ pub fn text(bytes: &[u8]) -> String {
     if !text.chars().any(acts) {
         return text.to_owned();
     }
+
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_ascii() || acts(character) {
@@ -131,8 +139,8 @@ pub fn text(bytes: &[u8]) -> String {
 
 /// Escapes text that another client may have chosen (names, commands, reasons), so that it stays on
 /// one line and cannot control the terminal.
-pub fn line(words: &str) -> String {
-    text(words.as_bytes())
+pub fn line(input: &str) -> String {
+    text(input.as_bytes())
 }
 
 /// Returns whether a terminal interprets this character instead of showing it: control characters,
@@ -153,8 +161,8 @@ pub fn json(bytes: &[u8]) -> Value {
     }
 }
 
-/// Returns a lease ID as JSON, in hexadecimal as the verbs of `tenure lease` accept it. It is a
-/// string because many JSON readers round large numbers. "No lease" is the number 0.
+/// Returns a lease ID as JSON, in hexadecimal as the subcommands of `tenure lease` accept it. It is
+/// a string because many JSON readers round large numbers. "No lease" is the number 0.
 pub fn lease_json(id: i64) -> Value {
     if id == 0 { 0.into() } else { format!("{id:x}").into() }
 }
@@ -176,11 +184,13 @@ pub fn json_line(json: &Value) -> String {
     if !text.chars().any(acts) {
         return text;
     }
+
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match acts(character) {
-            true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
-            false => escaped.push(character),
+        if acts(character) {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            escaped.push(character);
         }
     }
     escaped
@@ -217,6 +227,7 @@ pub async fn reader_gone() {
         // Standard output is not a pipe, but a file for example.
         std::future::pending().await
     };
+
     tokio::select! {
         () = closed => {}
         () = READER_GONE.notified() => {}
@@ -233,17 +244,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_text_stays_on_its_line_and_does_nothing() {
-        for (words, shown) in [
+    fn control_characters_are_escaped() {
+        for (input, shown) in [
             ("K\u{e4}se 'x' \\", "K\u{e4}se 'x' \\"),
             ("K\u{e4}se\n", "K\u{e4}se\\n"),
             ("\u{1b}]0;x\u{7}", "\\x1b]0;x\\x07"),
             ("\u{9b}31m", "\\xc2\\x9b31m"),
             ("a\u{202e}b", "a\\xe2\\x80\\xaeb"),
         ] {
-            assert_eq!(line(words), shown);
-            assert_eq!(line(shown), shown, "what is escaped is not escaped again");
+            assert_eq!(line(input), shown);
+            assert_eq!(line(shown), shown, "escaping must be idempotent");
         }
+
         assert_eq!(text(b"a\xff"), "a\\xff");
         assert_eq!(table(&["A"], vec![vec!["x\ny".into(), "z".into()]]), "A\nx\\ny  z");
     }
@@ -255,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_in_parts_keeps_its_columns() {
+    fn paged_table_keeps_column_widths() {
         let mut columns = Columns::default();
         let row = |first: &str| vec![vec![first.to_owned(), "x".to_owned()]];
         assert_eq!(columns.lines(Some(&["KEY", "V"]), row("abcd")), "KEY   V\nabcd  x");

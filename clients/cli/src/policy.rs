@@ -1,5 +1,5 @@
-//! The noun `policy`, whose verbs show and change the rules that the cluster applies to a lock, an
-//! election or a service. Only the given rules change.
+//! The `policy` subcommands, which show and change the policy of a lock, election or service.
+//! Settings without a flag keep their values.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::output::{self, Fact, Format};
 use crate::span;
 
 const LOCK: &str = "\
-Without a rule, the policy is shown.
+Without flags, prints the current policy.
 
 Examples:
   tenure policy lock jobs/nightly
@@ -25,7 +25,7 @@ Examples:
   tenure policy lock jobs/nightly --delay 30s";
 
 const ELECTION: &str = "\
-Without a rule, the policy is shown.
+Without flags, prints the current policy.
 
 Examples:
   tenure policy election db/main
@@ -33,7 +33,7 @@ Examples:
   tenure policy election db/main --required-label zone=eu-1";
 
 const SERVICE: &str = "\
-Without a rule, the policy is shown. `tenure project` sets the keys under which other systems find the instances.
+Without flags, prints the current policy. `tenure project` sets the keys under which other systems find the instances.
 
 Examples:
   tenure policy service web
@@ -58,10 +58,10 @@ pub struct Lock {
     /// Total number of permits
     #[arg(long, value_name = "N")]
     capacity: Option<u32>,
-    /// Time for which the lock stays free after a holder was lost
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Time for which the lock stays unavailable after a holder is lost
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     delay: Option<Duration>,
-    /// Maximum length of the queue; 0 stands for 100,000
+    /// Maximum length of the queue; 0 means 100,000
     #[arg(long, value_name = "N")]
     queue_max: Option<u32>,
     /// Output format
@@ -76,28 +76,28 @@ pub struct Lock {
 pub struct Election {
     /// Name of the election
     name: String,
-    /// Time to wait for better candidates after the first one stands
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Time to wait for better candidates after the first one joins
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     settle: Option<Duration>,
-    /// Time without a leader after one was lost
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Delay before the next election after a leader is lost
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     lock_delay: Option<Duration>,
-    /// Time that a leader leads before a better candidate can replace it
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Minimum term length before a better candidate can preempt the leader
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     min_tenure: Option<Duration>,
-    /// Replacement of the leader by a candidate of greater priority
+    /// Preemption of the leader by a candidate with a higher priority
     #[arg(long, value_enum, value_name = "WHEN")]
     preemption: Option<When>,
-    /// Time that a leader has to hand over to such a candidate; 0 stands for 30s
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Time limit for a preempted leader to hand over; 0 means 30s
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     preemption_grace: Option<Duration>,
-    /// Number of terms on record; 0 stands for 1,000
+    /// Number of terms to keep in the history; 0 means 1,000
     #[arg(long, value_name = "N")]
     history_terms: Option<u32>,
     /// Elect only candidates with this label; may be repeated, and replaces all earlier ones
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     required_label: Vec<(String, String)>,
-    /// Elect candidates with any labels
+    /// Remove all required labels
     #[arg(long, conflicts_with = "required_label")]
     no_required_labels: bool,
     /// Output format
@@ -109,9 +109,9 @@ pub struct Election {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum When {
-    /// A leader stays as long as it can
+    /// Never preempt the leader
     Never,
-    /// The leader is asked to hand over, and deposed if it does not
+    /// Request a handover, and depose the leader after the grace period
     Graceful,
 }
 
@@ -120,46 +120,47 @@ enum When {
 pub struct Service {
     /// Name of the service
     name: String,
-    /// TTL of instances that do not choose one; 0 stands for 15s
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Default TTL of instances; 0 means 15s
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     ttl: Option<Duration>,
-    /// Equal reports in a row before a better health counts
+    /// Consecutive identical reports required to upgrade an instance's health
     #[arg(long, value_name = "N")]
     up: Option<u32>,
-    /// Equal reports in a row before a worse health counts
+    /// Consecutive identical reports required to downgrade an instance's health
     #[arg(long, value_name = "N")]
     down: Option<u32>,
-    /// Time after which a lost instance is removed; 0 stands for ten times the TTL
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Time after which a lost instance is removed; 0 means ten times the TTL
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     deregister_after: Option<Duration>,
-    /// Instances that a drain must leave
+    /// Minimum number of routable instances that must remain after a drain
     #[arg(long, value_name = "N")]
     min_available: Option<u32>,
-    /// Mark no instance as lost if more than this percentage falls silent together; above 100: always mark them
+    /// Mass-loss protection: keep instances if more than this percentage expires within --window; a
+    /// value above 100 disables it
     #[arg(long, value_name = "PERCENT")]
     max_loss_percent: Option<u32>,
-    /// Instances that must fall silent together for that
+    /// Minimum number of expired instances that triggers mass-loss protection
     #[arg(long, value_name = "N")]
     protect_min: Option<u32>,
-    /// Time that counts as together; 0 stands for the TTL
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Time window for detecting a mass loss; 0 means the TTL
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     window: Option<Duration>,
-    /// Time after which silent instances are marked as lost nevertheless; 0 stands for 10m
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Maximum duration of mass-loss protection; 0 means 10m
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     max_protect: Option<Duration>,
-    /// Check of remote instances by the members: http:/PATH, tcp, grpc or grpc:SERVICE
+    /// Health check that members run for remote instances: http:/PATH, tcp, grpc or grpc:SERVICE
     #[arg(long, value_name = "CHECK", value_parser = question)]
     check: Option<Question>,
-    /// Endpoint to check, by its name; an empty one stands for the first
+    /// Name of the endpoint to check; empty means the first
     #[arg(long, value_name = "NAME")]
     check_endpoint: Option<String>,
-    /// Time between two checks; 0 stands for 10s
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Interval between health checks; 0 means 10s
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     check_every: Option<Duration>,
-    /// Time after which a check without an answer has failed; 0 stands for 2s
-    #[arg(long, value_name = "SPAN", value_parser = span::parse)]
+    /// Timeout of a health check; 0 means 2s
+    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
     check_timeout: Option<Duration>,
-    /// End the checks; remote instances are then lost
+    /// Remove the health check; remote instances are then marked as lost
     #[arg(long, conflicts_with_all = ["check", "check_endpoint", "check_every", "check_timeout"])]
     no_check: bool,
     /// Output format
@@ -181,37 +182,40 @@ impl Policy {
 
 impl Lock {
     async fn run(self) -> Result<(), Failure> {
-        let operate = self.endpoints.client()?.operate();
-        let ask = |set| LockPolicyRequest { name: self.name.clone(), set };
-        let mut policy = operate.lock_policy(ask(None)).await?.policy.unwrap_or_default();
+        let admin = self.endpoints.client()?.operate();
+        let request = |set| LockPolicyRequest { name: self.name.clone(), set };
+        let mut policy = admin.lock_policy(request(None)).await?.policy.unwrap_or_default();
+
         let before = policy;
         replace(&mut policy.capacity, self.capacity);
         replace(&mut policy.delay_s, self.delay.map(whole_seconds));
         replace(&mut policy.queue_max, self.queue_max);
         if policy != before {
-            policy = operate.lock_policy(ask(Some(policy))).await?.policy.unwrap_or_default();
+            policy = admin.lock_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
-        let facts = vec![
+
+        let fields = vec![
             Fact::new("capacity", "permits", policy.capacity),
             Fact::new("delaySeconds", "delay in seconds", policy.delay_s),
             Fact::new("queueMax", "longest queue", policy.queue_max),
         ];
-        output::print(self.output, facts)
+        output::print(self.output, fields)
     }
 }
 
 impl Election {
     async fn run(self) -> Result<(), Failure> {
-        let operate = self.endpoints.client()?.operate();
-        let ask = |set| ElectionPolicyRequest { name: self.name.clone(), set };
-        let mut policy = operate.election_policy(ask(None)).await?.policy.unwrap_or_default();
+        let admin = self.endpoints.client()?.operate();
+        let request = |set| ElectionPolicyRequest { name: self.name.clone(), set };
+        let mut policy = admin.election_policy(request(None)).await?.policy.unwrap_or_default();
+
         let before = policy.clone();
         replace(&mut policy.settle_s, self.settle.map(whole_seconds));
         replace(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
         replace(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
         replace(&mut policy.preemption_grace_s, self.preemption_grace.map(whole_seconds));
         replace(&mut policy.history_terms, self.history_terms.map(i64::from));
-        let preemption = self.preemption.map(|when| match when {
+        let preemption = self.preemption.map(|mode| match mode {
             When::Never => Preemption::Never,
             When::Graceful => Preemption::Graceful,
         });
@@ -219,13 +223,15 @@ impl Election {
         if self.no_required_labels || !self.required_label.is_empty() {
             policy.required_labels = BTreeMap::from_iter(self.required_label);
         }
+
         if policy != before {
-            policy = operate.election_policy(ask(Some(policy))).await?.policy.unwrap_or_default();
+            policy = admin.election_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
+
         let preemption = policy.preemption().as_str_name().to_lowercase();
         let labels: Vec<String> =
             policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let facts = vec![
+        let fields = vec![
             Fact::new("settleSeconds", "settle in seconds", policy.settle_s),
             Fact::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
             Fact::new("minTenureSeconds", "shortest term in seconds", policy.min_tenure_s),
@@ -234,7 +240,7 @@ impl Election {
             Fact::new("historyTerms", "terms on record", policy.history_terms),
             Fact::new("requiredLabels", "required labels", labels.join(",")),
         ];
-        output::print(self.output, facts)
+        output::print(self.output, fields)
     }
 }
 
@@ -242,6 +248,7 @@ impl Service {
     async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let (mut policy, revision) = of_service(&client, &self.name).await?;
+
         let before = policy.clone();
         replace(&mut policy.ttl_s, self.ttl.map(whole_seconds));
         replace(&mut policy.up, self.up);
@@ -253,11 +260,13 @@ impl Service {
         replace(&mut policy.window_s, self.window.map(whole_seconds));
         replace(&mut policy.max_protect_s, self.max_protect.map(whole_seconds));
         self.change_check(&mut policy)?;
+
         if policy != before {
             set_service(&client, &self.name, policy.clone(), revision).await?;
         }
+
         let check = policy.check.as_ref().and_then(|check| check.question.as_ref());
-        let facts = vec![
+        let fields = vec![
             Fact::new("ttlSeconds", "TTL in seconds", policy.ttl_s),
             Fact::new("up", "reports for a better health", policy.up),
             Fact::new("down", "reports for a worse health", policy.down),
@@ -273,41 +282,43 @@ impl Service {
                 check.map_or_else(String::new, tenure_health::show),
             ),
         ];
-        output::print(self.output, facts)
+        output::print(self.output, fields)
     }
 
     fn change_check(&self, policy: &mut ServicePolicy) -> Result<(), Failure> {
-        let given = self.check.is_some()
+        let has_check_flags = self.check.is_some()
             || self.check_endpoint.is_some()
             || self.check_every.is_some()
             || self.check_timeout.is_some();
+
         if self.no_check {
             policy.check = None;
         }
-        if !given {
+        if !has_check_flags {
             return Ok(());
         }
         if self.check.is_none() && policy.check.is_none() {
-            return Err(Failure::failed("there is no check yet; say with --check what to ask"));
+            return Err(Failure::failed("the service has no health check; add one with --check"));
         }
+
         let check = policy.check.get_or_insert_default();
         replace(&mut check.question, self.check.clone().map(Some));
         replace(&mut check.endpoint, self.check_endpoint.clone());
-        let small = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
+        let saturate = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
         replace(
             &mut check.every_s,
-            self.check_every.map(|every| small(whole_seconds(every).unsigned_abs().into())),
+            self.check_every.map(|every| saturate(whole_seconds(every).unsigned_abs().into())),
         );
         replace(
             &mut check.timeout_ms,
-            self.check_timeout.map(|timeout| small(timeout.as_nanos().div_ceil(1_000_000))),
+            self.check_timeout.map(|timeout| saturate(timeout.as_nanos().div_ceil(1_000_000))),
         );
         Ok(())
     }
 }
 
 fn question(text: &str) -> Result<Question, String> {
-    tenure_health::parse(text).ok_or_else(|| "write http:/healthz, tcp, grpc or grpc:SERVICE".to_owned())
+    tenure_health::parse(text).ok_or_else(|| "expected http:/healthz, tcp, grpc or grpc:SERVICE".to_owned())
 }
 
 /// Returns a service's policy and its revision. A service without a policy has the default one, at
@@ -332,20 +343,20 @@ pub async fn set_service(
     let request = SetServicePolicyRequest { service: name.to_owned(), policy: Some(policy), if_revision };
     match client.operate().set_service_policy(request).await?.outcome() {
         Outcome::Changed => {
-            Err(Failure::failed(format!("the policy of {name} was changed meanwhile; try again")))
+            Err(Failure::failed(format!("the policy of {name} was modified concurrently; retry")))
         }
         Outcome::Set | Outcome::Unspecified => Ok(()),
     }
 }
 
-fn replace<T>(rule: &mut T, given: Option<T>) {
-    if let Some(given) = given {
-        *rule = given;
+fn replace<T>(setting: &mut T, value: Option<T>) {
+    if let Some(value) = value {
+        *setting = value;
     }
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
     pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .ok_or_else(|| "write KEY=VALUE, such as zone=eu-1".to_owned())
+        .ok_or_else(|| "expected KEY=VALUE, such as zone=eu-1".to_owned())
 }

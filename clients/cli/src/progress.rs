@@ -8,11 +8,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 pub struct Bytes(ProgressBar);
 
 impl Bytes {
-    pub fn start(what: &'static str, total: u64) -> Bytes {
+    pub fn start(label: &'static str, total: u64) -> Bytes {
         let template =
             "{prefix:>10} {wide_bar} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
         let style = ProgressStyle::with_template(template).expect("a constant template");
-        let bar = ProgressBar::new(total).with_style(style).with_prefix(what);
+        let bar = ProgressBar::new(total).with_style(style).with_prefix(label);
         bar.enable_steady_tick(Duration::from_millis(250));
         Bytes(bar)
     }
@@ -33,10 +33,10 @@ impl Bytes {
 pub struct Keys(ProgressBar);
 
 impl Keys {
-    pub fn start(what: &'static str, total: u64) -> Keys {
+    pub fn start(label: &'static str, total: u64) -> Keys {
         let template = "{prefix:>10} {wide_bar} {human_pos}/{human_len} keys {per_sec} {eta}";
         let style = ProgressStyle::with_template(template).expect("a constant template");
-        let bar = ProgressBar::new(total).with_style(style).with_prefix(what);
+        let bar = ProgressBar::new(total).with_style(style).with_prefix(label);
         bar.enable_steady_tick(Duration::from_millis(250));
         Keys(bar)
     }
@@ -57,10 +57,10 @@ impl Drop for Keys {
 pub struct Status(ProgressBar);
 
 impl Status {
-    pub fn start(what: &'static str) -> Status {
+    pub fn start(label: &'static str) -> Status {
         let style =
             ProgressStyle::with_template("{prefix:>10} {spinner} {wide_msg}").expect("a constant template");
-        let line = ProgressBar::new_spinner().with_style(style).with_prefix(what);
+        let line = ProgressBar::new_spinner().with_style(style).with_prefix(label);
         line.enable_steady_tick(Duration::from_millis(250));
         Status(line)
     }

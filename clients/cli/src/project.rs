@@ -1,5 +1,5 @@
-//! The verb `project`, which sets the keys under which other systems find a service's instances. It
-//! changes only this part of the service's policy.
+//! The subcommand `project`, which sets the keys under which other systems find a service's
+//! instances. It changes only this part of the service's policy.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::output::{line, say};
 use crate::{policy, span};
 
 const EXAMPLES: &str = "\
-Each instance that is to be sent traffic has one key for each projection, which comes, changes and goes with it in one revision. What is
-named takes the place of all that was; with nothing named, what there is is shown.
+Each projection has one key per routable instance, which is updated in the same revision as the
+instance. The flags replace all projections of the service. Without flags, prints the current ones.
 
 Examples:
   tenure project web --grpc services/web --dns web.services.local
@@ -24,24 +24,24 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Project {
-    /// The service's name
+    /// Name of the service
     service: String,
-    /// For gRPC clients with etcd's resolver: they dial etcd:///TARGET
+    /// Publish for gRPC clients that use etcd's resolver and dial etcd:///TARGET
     #[arg(long, value_name = "TARGET")]
     grpc: Vec<String>,
-    /// For CoreDNS with its plugin etcd: the name of the service, those of its instances lie below
+    /// Publish for the CoreDNS etcd plugin under this domain; instances become subdomains
     #[arg(long, value_name = "DOMAIN")]
     dns: Vec<String>,
-    /// TTL of DNS answers
-    #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = span::ttl, requires = "dns")]
+    /// TTL of the DNS records
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = span::ttl, requires = "dns")]
     dns_ttl: Duration,
-    /// The path in CoreDNS' configuration
+    /// Key prefix that is set as `path` in the CoreDNS configuration
     #[arg(long, value_name = "PATH", default_value = "/skydns", requires = "dns")]
     dns_path: String,
     /// Name of the endpoint to publish [default: the first]
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     endpoint: String,
-    /// Show it to nobody any more
+    /// Remove all projections
     #[arg(long, conflicts_with_all = ["grpc", "dns"])]
     none: bool,
     #[command(flatten)]
@@ -52,11 +52,13 @@ impl Project {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let (mut policy, revision) = policy::of_service(&client, &self.service).await?;
-        let wanted = self.projections();
-        if !wanted.is_empty() || self.none {
-            policy.projections = wanted;
+
+        let requested = self.projections();
+        if !requested.is_empty() || self.none {
+            policy.projections = requested;
             policy::set_service(&client, &self.service, policy.clone(), revision).await?;
         }
+
         say(&text(&policy.projections))
     }
 
@@ -66,6 +68,7 @@ impl Project {
         let skydns = self.dns.iter().map(|domain| {
             Into::Skydns(SkyDns { domain: domain.clone(), path: self.dns_path.clone(), ttl_s })
         });
+
         let into = naming.chain(skydns);
         into.map(|into| Projection { into: Some(into), endpoint: self.endpoint.clone() }).collect()
     }
@@ -75,6 +78,7 @@ fn text(projections: &[Projection]) -> String {
     if projections.is_empty() {
         return "no other readers".to_owned();
     }
+
     let lines = projections.iter().map(|projection| {
         let endpoint = match projection.endpoint.as_str() {
             "" => String::new(),
@@ -85,8 +89,8 @@ fn text(projections: &[Projection]) -> String {
             Some(Into::Skydns(SkyDns { domain, path, ttl_s })) => {
                 format!("dns   {domain}  path {path}  ttl {ttl_s}s{endpoint}")
             }
-            None => "of a kind that this version does not know".to_owned(),
+            None => "unknown projection type".to_owned(),
         }
     });
-    lines.map(|words| line(&words)).collect::<Vec<_>>().join("\n")
+    lines.map(|description| line(&description)).collect::<Vec<_>>().join("\n")
 }

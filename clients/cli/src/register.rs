@@ -1,4 +1,4 @@
-//! The verb `register`, which runs a command and lists it in the registry meanwhile.
+//! The subcommand `register`, which runs a command and lists it in the registry meanwhile.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -17,17 +17,20 @@ use crate::running::{Lost, Running, Work, warn};
 use crate::{signals, span, whoami};
 
 const EXAMPLES: &str = "\
-The command is registered once it is started, and deregistered once it has ended. If the registry cannot be reached meanwhile it
-goes on, and is registered again. If another process takes its id it gets SIGTERM.
+The instance is registered when the command starts and deregistered when it exits. If the registry
+is unreachable, the command keeps running and is registered again later. If another process takes
+over the ID, the command receives SIGTERM.
 
-With --check, it is sent work once a check has passed, and no more after three have failed in a row. For http a status of 2xx passes and
-429 is a warning; a script passes with exit code 0, and 1 is a warning.
+With --check, the instance receives traffic after the first passing check, until three consecutive
+checks fail. For HTTP, status 2xx passes and 429 is a warning. For a script, exit code 0 passes and
+1 is a warning.
 
-With --remote, an instance elsewhere that can run nothing, such as a managed database, is registered until `tenure deregister`. The members
-check its health as `tenure policy service` says.
+With --remote, registers an external instance, such as a managed database, until `tenure
+deregister`. The members run the health check that is set by `tenure policy service`.
 
-Exit codes: the command's own; 75 a live process has the id; 76 its id was taken while the command ran; 77 no member answered, there was
-no leader, or the cluster refused; 126, 127 the command cannot be run, or is not there. With 75, 77, 126 and 127 it was not run.
+Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over
+while the command ran; 77 the cluster is unreachable, has no leader or rejected the request; 126 the
+command is not executable; 127 it was not found. With 75, 77, 126 and 127 the command was not run.
 
 Examples:
   tenure register web --port 8080 -- ./server --listen 8080
@@ -38,38 +41,38 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Register {
-    /// The service that the command is an instance of
+    /// Name of the service
     service: String,
-    /// Unique within the service [default: this host's name and the port]
+    /// Instance ID, unique within the service [default: HOST:PORT]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
-    /// The host where it listens [default: this host's name]
+    /// Host to advertise [default: hostname]
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// The port where it listens
+    /// Port to advertise
     #[arg(long, value_name = "PORT")]
     port: u16,
-    /// A label by which lookups can select it; may be given several times
+    /// Label for filtering lookups; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
-    /// The zone that it runs in, by which lookups can select it
+    /// Zone of the instance, for filtering lookups
     #[arg(long, value_name = "ZONE", default_value = "", hide_default_value = true)]
     zone: String,
-    /// Its share of the work relative to others
+    /// Relative load-balancing weight
     #[arg(long, value_name = "N", default_value_t = 100)]
     weight: u16,
-    /// After how long it counts as lost when it is not heard of
-    #[arg(long, value_name = "SPAN", default_value = "15s", value_parser = span::ttl)]
+    /// Time without a heartbeat after which the instance is marked as lost
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = span::ttl)]
     ttl: Duration,
     #[command(flatten)]
     checks: Checks,
-    /// Replace one of the same id that still counts as alive
+    /// Replace a live instance with the same ID
     #[arg(long)]
     takeover: bool,
-    /// Register an instance elsewhere, which the members check, and run no command
+    /// Register an external instance that the members health-check, without running a command
     #[arg(long, requires = "host", conflicts_with_all = ["command", "check", "takeover", "keep_background"])]
     remote: bool,
-    /// Leave running what CMD started in the background, such as a daemon; it is stopped otherwise
+    /// Do not stop the background processes of CMD, such as daemons, when it exits
     #[arg(long)]
     keep_background: bool,
     #[command(flatten)]
@@ -80,7 +83,7 @@ pub struct Register {
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -92,17 +95,19 @@ impl Register {
         if self.remote {
             return self.register_remote(&client, host, id).await;
         }
+
         let mut instance = client.registry().instance(&self.service, &id).endpoint("", &host, self.port);
         instance = instance.zone(&self.zone).weight(self.weight).ttl(self.ttl);
         for (key, value) in &self.label {
             instance = instance.label(key, value);
         }
-        // Without --host, the command may listen on this machine's own address only.
-        let near = self.host.as_deref().unwrap_or("127.0.0.1");
-        instance = self.checks.apply(instance, near, self.port);
+        // Without --host, check loopback, as the command might listen only there.
+        let check_host = self.host.as_deref().unwrap_or("127.0.0.1");
+        instance = self.checks.apply(instance, check_host, self.port);
         if self.takeover {
             instance = instance.takeover();
         }
+
         let registered =
             signals::unless_signalled(instance.register()).await.map_err(Failure::before_command)?;
         let registered = registered.map_err(|signal| {
@@ -114,20 +119,20 @@ impl Register {
             _ => Failure::from(error).before_command(),
         })?;
         warn(&format!("registered as {id} of {}", self.service));
-        let own = [("TENURE_SERVICE", self.service.clone()), ("TENURE_INSTANCE", id)];
-        let environment = own.into_iter().chain(self.endpoints.environment()).collect();
+
+        let variables = [("TENURE_SERVICE", self.service.clone()), ("TENURE_INSTANCE", id)];
+        let environment = variables.into_iter().chain(self.endpoints.environment()).collect();
         let work =
             Work { command: self.command, environment, held: None, keep_background: self.keep_background };
-        let ended = match Running::start(work) {
+        let result = match Running::start(work) {
             Ok(running) => running.end(replaced(&registered), std::future::pending()).await,
             Err(failure) => Err(failure),
         };
-        give_back(registered.deregister(), "it counts as lost when its time is over").await;
-        ended
-    }
-}
 
-impl Register {
+        give_back(registered.deregister(), "the instance will be marked as lost after its TTL").await;
+        result
+    }
+
     async fn register_remote(self, client: &Client, host: String, id: String) -> Result<u8, Failure> {
         let name = format!("{id} of {}", self.service);
         let registration = Registration {
@@ -142,6 +147,7 @@ impl Register {
             remote: true,
             ..Registration::default()
         };
+
         // An earlier registration under this id describes the same instance.
         let request = RegisterRequest {
             registration: Some(registration),
@@ -150,18 +156,16 @@ impl Register {
         };
         match client.operate().register(request).await?.outcome() {
             Outcome::Registered => {
-                say(&format!("registered {name}; `tenure show` says what the members find"))?;
+                say(&format!("registered {name}; `tenure show` displays its health"))?;
                 Ok(0)
             }
-            _ => Err(Failure::failed(format!(
-                "{name} was registered or removed by somebody else just now; try again"
-            ))),
+            _ => Err(Failure::failed(format!("{name} was registered or removed concurrently; retry"))),
         }
     }
 }
 
 async fn replaced(registered: &Registered) -> Lost {
     registered.replaced().await;
-    let why = "another process was registered under this id".to_owned();
-    Lost { why, grace: Duration::from_secs(10) }
+    let reason = "another process was registered under this ID".to_owned();
+    Lost { why: reason, grace: Duration::from_secs(10) }
 }

@@ -1,4 +1,4 @@
-//! The verb `render`, which writes files from templates and keeps them up to date.
+//! The subcommand `render`, which writes files from templates and keeps them up to date.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -17,19 +17,20 @@ use tokio::sync::Notify;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{line, say};
+use crate::running::warn;
 use crate::template::{self, Known, Need, Rendered};
 
 const EXAMPLES: &str = "\
-Each template is a text with places for values, in the syntax of Jinja. It can use:
+Templates use Jinja syntax and can call these functions:
 
   {{ key(\"config/colour\") }}                      the value of a key
-  {{ key(\"config/colour\") | default(\"blue\") }}    the same if there is such a key
+  {{ key(\"config/colour\") | default(\"blue\") }}    with a fallback for a missing key
   {% for name, value in keys(\"config/\") | items %}  the keys below a prefix
-  {% for i in service(\"web\") %} {{ i.host }}:{{ i.port }}   instances that get work; also id, zone, version, weight, labels
+  {% for i in service(\"web\") %} {{ i.host }}:{{ i.port }}   routable instances; also id, zone, version, weight, labels
   {{ leader(\"db/main\") }}                         the value that the leader of an election publishes
 
-A file is replaced in one step, and only if its text changes; then CMD is run. While a template cannot be rendered, as when a key is
-missing, its file stays as it is.
+A file is replaced atomically, and only if its content changes; CMD is then run. If a template
+cannot be rendered, for example because a key is missing, its file is left unchanged.
 
 Examples:
   tenure render nginx.conf.tpl=/etc/nginx/nginx.conf -- nginx -s reload
@@ -45,10 +46,10 @@ const NEW_FILE_MODE: u32 = 0o644;
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Render {
-    /// A template, and the file to write
+    /// Template and output file
     #[arg(value_name = "TEMPLATE=FILE", required = true, value_parser = pair)]
     templates: Vec<(PathBuf, PathBuf)>,
-    /// Write the files once, and end
+    /// Render the files once and exit
     #[arg(long)]
     once: bool,
     /// Command to run after files have changed
@@ -63,7 +64,7 @@ fn pair(text: &str) -> Result<(PathBuf, PathBuf), String> {
         Some((template, file)) if !template.is_empty() && !file.is_empty() => {
             Ok((template.into(), file.into()))
         }
-        _ => Err("write TEMPLATE=FILE, such as app.tpl=/etc/app.ini".to_owned()),
+        _ => Err("expected TEMPLATE=FILE, such as app.tpl=/etc/app.ini".to_owned()),
     }
 }
 
@@ -72,23 +73,25 @@ impl Render {
         let client = self.endpoints.client()?;
         let changed = Arc::new(Notify::new());
         let mut watched = BTreeSet::new();
-        let mut complaint = String::new();
+        let mut last_error = String::new();
+
         loop {
             match self.update(&client, &mut watched, &changed).await {
                 Ok(()) if self.once => return Ok(()),
                 Err(failure) if self.once => return Err(failure),
-                Ok(()) => complaint.clear(),
+                Ok(()) => last_error.clear(),
                 Err(failure) => {
-                    // A lasting reason is told once.
-                    if failure.to_string() != complaint {
-                        complaint = failure.to_string();
-                        let _ = writeln!(std::io::stderr(), "tenure: {}", line(&complaint));
+                    // Report a persistent error only once.
+                    if failure.to_string() != last_error {
+                        last_error = failure.to_string();
+                        warn(&last_error);
                     }
-                    // The reason may pass without a change that is watched.
+                    // The error may clear without a watched change.
                     let _ = tokio::time::timeout(RETRY, changed.notified()).await;
                     continue;
                 }
             }
+
             changed.notified().await;
             tokio::time::sleep(GATHER).await;
         }
@@ -101,35 +104,37 @@ impl Render {
         watched: &mut BTreeSet<Need>,
         changed: &Arc<Notify>,
     ) -> Result<(), Failure> {
-        let mut known = Known::default();
+        let mut values = Known::default();
         let mut written = Vec::new();
         for (template, file) in &self.templates {
             let source = fs::read_to_string(template).map_err(|error| unreadable(template, &error))?;
             let text = loop {
-                match template::render(&source, &known) {
+                match template::render(&source, &values) {
                     Rendered::Text(text) => break text,
-                    Rendered::Lacking(needs) => {
-                        for need in needs {
+                    Rendered::Lacking(missing) => {
+                        for dependency in missing {
                             // The watch begins before the value is read, so no change is missed.
-                            if !self.once && !watched.contains(&need) {
-                                follow(client, &need, changed.clone()).await?;
-                                watched.insert(need.clone());
+                            if !self.once && !watched.contains(&dependency) {
+                                follow(client, &dependency, changed.clone()).await?;
+                                watched.insert(dependency.clone());
                             }
-                            let value = need.read(client).await?;
-                            known.insert(need, value);
+                            let value = dependency.read(client).await?;
+                            values.insert(dependency, value);
                         }
                     }
-                    Rendered::Failed(why) => {
-                        return Err(Failure::failed(format!("{}: {why}", template.display())));
+                    Rendered::Failed(reason) => {
+                        return Err(Failure::failed(format!("{}: {reason}", template.display())));
                     }
                 }
             };
-            if fs::read(file).is_ok_and(|present| present == text.as_bytes()) {
+
+            if fs::read(file).is_ok_and(|existing| existing == text.as_bytes()) {
                 continue;
             }
             replace(file, &text).map_err(|error| unreadable(file, &error))?;
             written.push(file.display().to_string());
         }
+
         if written.is_empty() {
             return Ok(());
         }
@@ -139,12 +144,13 @@ impl Render {
 
     async fn notify(&self) -> Result<(), Failure> {
         let [program, arguments @ ..] = &self.cmd[..] else { return Ok(()) };
-        let ended = Command::new(program).args(arguments).kill_on_drop(true).status().await;
+        let result = Command::new(program).args(arguments).kill_on_drop(true).status().await;
         let name = program.to_string_lossy();
-        match ended {
+
+        match result {
             Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(Failure::failed(format!("{name} has failed: {status}"))),
-            Err(error) => Err(Failure::failed(format!("{name} cannot be run: {error}"))),
+            Ok(status) => Err(Failure::failed(format!("{name} failed: {status}"))),
+            Err(error) => Err(Failure::failed(format!("cannot run {name}: {error}"))),
         }
     }
 }
@@ -153,17 +159,18 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
     Failure::failed(format!("{}: {error}", path.display()))
 }
 
-/// Tells of every change of what a template uses, until the program ends.
-async fn follow(client: &Client, need: &Need, changed: Arc<Notify>) -> Result<(), Failure> {
-    let (key, is_prefix) = need.watched();
-    let watching = client.watch(key);
-    let mut watch = if is_prefix { watching.prefix().await? } else { watching.await? };
+/// Notifies `changed` of every change to a dependency, until the process exits.
+async fn follow(client: &Client, dependency: &Need, changed: Arc<Notify>) -> Result<(), Failure> {
+    let (key, is_prefix) = dependency.watched();
+    let builder = client.watch(key);
+    let mut watch = if is_prefix { builder.prefix().await? } else { builder.await? };
+
     tokio::spawn(async move {
         loop {
             match watch.next().await {
                 Ok(change) if change.events.is_empty() => {}
                 Ok(_) => changed.notify_one(),
-                // The files are rendered anew, which finds out whether this lasts.
+                // Render again, which reports the error if it persists.
                 Err(_) => {
                     changed.notify_one();
                     tokio::time::sleep(RETRY).await;
@@ -174,16 +181,18 @@ async fn follow(client: &Client, need: &Need, changed: Arc<Notify>) -> Result<()
     Ok(())
 }
 
-/// Writes a file in one step: readers see the former text or the new one.
+/// Replaces a file atomically.
 fn replace(file: &Path, text: &str) -> std::io::Result<()> {
-    // A link stays one, and its target changes.
+    // Replace the target of a symbolic link, not the link.
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mode = fs::metadata(&file).map_or(NEW_FILE_MODE, |present| present.permissions().mode());
-    let mut next = tempfile::NamedTempFile::new_in(folder)?;
-    next.write_all(text.as_bytes())?;
-    next.as_file().set_permissions(Permissions::from_mode(mode))?;
-    next.as_file().sync_all()?;
-    next.persist(&file)?;
+    let directory =
+        file.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mode = fs::metadata(&file).map_or(NEW_FILE_MODE, |existing| existing.permissions().mode());
+
+    let mut temp_file = tempfile::NamedTempFile::new_in(directory)?;
+    temp_file.write_all(text.as_bytes())?;
+    temp_file.as_file().set_permissions(Permissions::from_mode(mode))?;
+    temp_file.as_file().sync_all()?;
+    temp_file.persist(&file)?;
     Ok(())
 }

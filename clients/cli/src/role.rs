@@ -1,5 +1,5 @@
-//! The noun `role`, and the verb `grant`, which allows a user to use locks, elections, services or
-//! keys by their names.
+//! The `role` subcommands, and `grant`, which gives a user access to locks, elections, services or
+//! keys by name.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
@@ -14,8 +14,8 @@ use crate::failure::Failure;
 use crate::output::{self, Format, say};
 
 const GRANT: &str = "\
-A name that ends with / means all names that begin with it. The permission goes to the role that is called like the user, \
-which is made if need be.
+A name that ends with / is a prefix. The permission is added to the role with the user's name, which
+is created if necessary.
 
 Examples:
   tenure grant app lock jobs/
@@ -24,19 +24,19 @@ Examples:
 
 #[derive(Subcommand)]
 pub enum Role {
-    /// All roles
+    /// List all roles
     #[command(visible_alias = "list")]
     Ls(Ls),
-    /// The permissions of a role
+    /// Show the permissions of a role
     Show(Show),
     /// Add a role
     Add(One),
-    /// Remove a role, and take it from all users
+    /// Remove a role and revoke it from all users
     #[command(visible_alias = "rm")]
     Remove(One),
     /// Allow a role to read or write keys
     Grant(Keys),
-    /// Take back a permission, given as it was granted
+    /// Revoke a permission; the key range must match the granted one
     Revoke(Interval),
 }
 
@@ -51,6 +51,7 @@ pub struct Ls {
 
 #[derive(Args)]
 pub struct Show {
+    /// Name of the role
     role: String,
     #[command(flatten)]
     ls: Ls,
@@ -58,6 +59,7 @@ pub struct Show {
 
 #[derive(Args)]
 pub struct One {
+    /// Name of the role
     role: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -65,9 +67,12 @@ pub struct One {
 
 #[derive(Args)]
 pub struct Keys {
+    /// Name of the role
     role: String,
+    /// Access to grant
     #[arg(value_enum)]
     permission: May,
+    /// Key, prefix or start of the range
     key: String,
     #[command(flatten)]
     extent: Extent,
@@ -77,7 +82,9 @@ pub struct Keys {
 
 #[derive(Args)]
 pub struct Interval {
+    /// Name of the role
     role: String,
+    /// Key, prefix or start of the range
     key: String,
     #[command(flatten)]
     extent: Extent,
@@ -88,10 +95,10 @@ pub struct Interval {
 #[derive(Args)]
 #[group(multiple = false)]
 struct Extent {
-    /// All keys that begin with KEY
+    /// Apply to all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// All keys from KEY on and before this one
+    /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY")]
     to: Option<String>,
 }
@@ -115,8 +122,8 @@ pub enum May {
 }
 
 impl From<May> for Type {
-    fn from(may: May) -> Type {
-        match may {
+    fn from(access: May) -> Type {
+        match access {
             May::Read => Type::Read,
             May::Write => Type::Write,
             May::Readwrite => Type::Readwrite,
@@ -135,20 +142,22 @@ enum Kind {
 #[derive(Args)]
 #[command(after_help = GRANT)]
 pub struct Grant {
+    /// User to grant access to
     #[arg(value_name = "USER")]
     who: String,
+    /// Type of resource
     #[arg(value_enum)]
     kind: Kind,
-    /// The name, or with a / at its end all names that begin with it
+    /// Name of the resource, or a prefix if it ends with /
     name: String,
-    /// Allow only to look
+    /// Grant read-only access
     #[arg(long)]
     read: bool,
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
-/// Keys and what is allowed with them.
+/// A key range with its access level.
 pub type Allowed = Permission;
 
 pub fn everything() -> Allowed {
@@ -162,14 +171,16 @@ fn allowed(perm_type: Type, key: Vec<u8>, range_end: Vec<u8>) -> Allowed {
 /// Parses `ROLE` or `ROLE:PERMISSION:PREFIX`.
 pub fn with_permission(text: &str) -> Result<(String, Option<Allowed>), Failure> {
     let Some((role, rest)) = text.split_once(':') else { return Ok((text.to_owned(), None)) };
+
     let parsed =
-        rest.split_once(':').and_then(|(may, prefix)| Some((May::from_str(may, true).ok()?, prefix)));
-    let Some((may, prefix)) = parsed.filter(|(_, prefix)| !prefix.is_empty()) else {
+        rest.split_once(':').and_then(|(access, prefix)| Some((May::from_str(access, true).ok()?, prefix)));
+    let Some((access, prefix)) = parsed.filter(|(_, prefix)| !prefix.is_empty()) else {
         let text = format!("--role {text:?} is neither ROLE nor ROLE:read|write|readwrite:PREFIX");
         return Err(Failure::failed(text));
     };
+
     let range_end = tenure_client::end_of_prefix(prefix.as_bytes()).to_vec();
-    Ok((role.to_owned(), Some(allowed(may.into(), prefix.into(), range_end))))
+    Ok((role.to_owned(), Some(allowed(access.into(), prefix.into(), range_end))))
 }
 
 /// Adds a role, unless it exists.
@@ -181,8 +192,8 @@ pub async fn make(users: &Users, role: &str) -> Result<(), Failure> {
     }
 }
 
-pub async fn allow(users: &Users, role: &str, allowed: Allowed) -> Result<(), Failure> {
-    let grant = AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(allowed) };
+pub async fn allow(users: &Users, role: &str, permission: Allowed) -> Result<(), Failure> {
+    let grant = AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(permission) };
     users.grant_permission(grant).await?;
     Ok(())
 }
@@ -196,9 +207,9 @@ impl Role {
                 output::print_all(ls.output, &["ROLE"], rows, roles.into())
             }
             Role::Show(Show { role, ls }) => {
-                let found = ls.endpoints.client()?.users().role(AuthRoleGetRequest { role }).await?;
-                let rows = found.perm.iter().map(row).collect();
-                let json = found.perm.iter().map(self::json).collect();
+                let response = ls.endpoints.client()?.users().role(AuthRoleGetRequest { role }).await?;
+                let rows = response.perm.iter().map(row).collect();
+                let json = response.perm.iter().map(self::json).collect();
                 output::print_all(ls.output, &["MAY", "KEYS"], rows, Value::Array(json))
             }
             Role::Add(One { role, endpoints }) => {
@@ -230,10 +241,12 @@ impl Grant {
         let users = self.endpoints.client()?.users();
         // Fails if there is no such user, before anything is changed.
         users.get(AuthUserGetRequest { name: self.who.clone() }).await?;
+
         let (key, range_end) = self.keys();
-        let may = if self.read { Type::Read } else { Type::Readwrite };
+        let access = if self.read { Type::Read } else { Type::Readwrite };
         make(&users, &self.who).await?;
-        allow(&users, &self.who, allowed(may, key, range_end)).await?;
+        allow(&users, &self.who, allowed(access, key, range_end)).await?;
+
         let grant = AuthUserGrantRoleRequest { user: self.who.clone(), role: self.who };
         users.grant_role(grant).await?;
         say("granted")
@@ -241,10 +254,10 @@ impl Grant {
 
     /// Returns the keys behind the name. Their layout is described in docs/key-layout.md.
     fn keys(&self) -> (Vec<u8>, Vec<u8>) {
-        let all = self.name.ends_with('/');
+        let is_prefix = self.name.ends_with('/');
         let kind = match self.kind {
             Kind::Keys => {
-                let end = if all {
+                let end = if is_prefix {
                     tenure_client::end_of_prefix(self.name.as_bytes()).to_vec()
                 } else {
                     Vec::new()
@@ -255,7 +268,8 @@ impl Grant {
             Kind::Election => "election",
             Kind::Service => "registry",
         };
-        if all {
+
+        if is_prefix {
             Root::server().starting(&[kind], &self.name)
         } else {
             Root::server().below(&[kind, &self.name])
@@ -265,7 +279,7 @@ impl Grant {
 
 /// Returns a permission's cells: what is allowed, and the keys.
 pub fn row(permission: &Permission) -> Vec<String> {
-    let may = match permission.perm_type() {
+    let access = match permission.perm_type() {
         Type::Read => "read",
         Type::Write => "write",
         Type::Readwrite => "read and write",
@@ -273,6 +287,7 @@ pub fn row(permission: &Permission) -> Vec<String> {
     let key = output::text(&permission.key);
     let end = output::text(&permission.range_end);
     let prefix_end = tenure_client::end_of_prefix(&permission.key);
+
     let keys = match &permission.range_end[..] {
         [] => key,
         [0] if permission.key.iter().all(|byte| *byte == 0) => "all".to_owned(),
@@ -280,7 +295,7 @@ pub fn row(permission: &Permission) -> Vec<String> {
         end if *end == prefix_end[..] => format!("{key}*"),
         _ => format!("from {key} to before {end}"),
     };
-    vec![may.to_owned(), keys]
+    vec![access.to_owned(), keys]
 }
 
 pub fn json(permission: &Permission) -> Value {
@@ -296,15 +311,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_may_come_with_its_permission() {
+    fn role_argument_parses_optional_permission() {
         assert_eq!(with_permission("app").unwrap(), ("app".to_owned(), None));
         let (role, allowed) = with_permission("app:readwrite:/app/").unwrap();
         assert_eq!(
             (role.as_str(), row(&allowed.unwrap())),
             ("app", vec!["read and write".into(), "/app/*".into()])
         );
-        for wrong in ["app:", "app:read", "app:read:", "app:all:/x"] {
-            assert!(with_permission(wrong).is_err(), "{wrong}");
+
+        for invalid in ["app:", "app:read", "app:read:", "app:all:/x"] {
+            assert!(with_permission(invalid).is_err(), "{invalid}");
         }
     }
 }

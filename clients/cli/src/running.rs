@@ -1,10 +1,10 @@
 //! Runs a command while a lock, a leadership or a registration is held. If that is lost, the
 //! command is asked to stop, and it is killed with all its descendants before another client can be
-//! granted the lock. This also holds if this program is killed, because a separate process
+//! granted the lock. This also holds if this process is killed, because a separate process
 //! (`supervisor`) enforces it.
 //!
 //! If standard input is not a terminal, the command gets its own process group, and signals go to
-//! the whole group. At a terminal it stays in this program's group, so that it can read from the
+//! the whole group. At a terminal it stays in this process's group, so that it can read from the
 //! terminal and receives Ctrl-C and Ctrl-Z as usual.
 
 pub mod control;
@@ -38,7 +38,8 @@ const TAKEN_GRACE: Duration = Duration::from_secs(1);
 /// Delay after the deadline before an unresponsive supervisor is killed.
 const SUPERVISOR_GRACE: Duration = Duration::from_millis(200);
 /// Bounds of the interval at which the supervisor receives the grant's new deadline.
-const RENEWAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const UPDATE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// A command to run.
 pub struct Work {
@@ -54,14 +55,14 @@ pub struct Work {
 pub fn environment(held: &Held, endpoints: &Endpoints) -> Vec<(&'static str, String)> {
     let sessions: Vec<_> =
         outer_sessions().into_iter().chain([held.session().id()]).map(|id| format!("{id:x}")).collect();
-    let own = [
+    let variables = [
         (OUTER_SESSIONS, sessions.join(",")),
         ("TENURE_NAME", held.name().to_owned()),
         ("TENURE_TOKEN", held.token().to_string()),
         ("TENURE_GUARD", held.guard().text.clone()),
         ("TENURE_SESSION", format!("{:x}", held.session().id())),
     ];
-    own.into_iter().chain(endpoints.environment()).collect()
+    variables.into_iter().chain(endpoints.environment()).collect()
 }
 
 /// Returns the sessions of the `tenure` processes under whose grants this one was started.
@@ -94,9 +95,9 @@ pub struct Lost {
 
 /// Waits until the grant is lost.
 pub async fn lost(held: &Held) -> Lost {
-    let why = held.lost().await.to_string();
+    let reason = held.lost().await.to_string();
     let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
-    Lost { why, grace: if has_expired { Duration::MAX } else { TAKEN_GRACE } }
+    Lost { why: reason, grace: if has_expired { Duration::MAX } else { TAKEN_GRACE } }
 }
 
 impl Drop for Running {
@@ -109,8 +110,8 @@ impl Drop for Running {
 }
 
 impl Running {
-    pub fn start(work: Work) -> Result<Running, Failure> {
-        if let Some(held) = &work.held {
+    pub fn start(job: Work) -> Result<Running, Failure> {
+        if let Some(held) = &job.held {
             held.check().map_err(|error| Failure::from(error).before_command())?;
         }
 
@@ -118,37 +119,41 @@ impl Running {
         let signals = Signals::all().map_err(Failure::before_command)?;
         let grouped = !std::io::stdin().is_terminal();
         let group = if grouped { 0 } else { getpgrp().as_raw_nonzero().get() };
+
         let mut command = Command::new(leash::this_program()?);
         command
             .arg0(supervisor::NAME.to_string_lossy().as_ref())
             .arg(supervisor::VERB)
             .arg(group.to_string());
-        if work.keep_background {
+        if job.keep_background {
             command.arg("--keep-background");
         }
-        if work.held.is_some() {
+        if job.held.is_some() {
             command.arg("--await-deadline");
         }
-        command.arg("--").args(&work.command).envs(work.environment);
-        let connected = || {
-            let (ours, theirs) = UnixStream::pair()?;
-            hand_over(&ours, std::io::stdin())?;
-            Ok((Control::new(ours)?, OwnedFd::from(theirs)))
+        command.arg("--").args(&job.command).envs(job.environment);
+
+        let connect = || {
+            let (parent_socket, child_socket) = UnixStream::pair()?;
+            hand_over(&parent_socket, std::io::stdin())?;
+            Ok((Control::new(parent_socket)?, OwnedFd::from(child_socket)))
         };
-        let (control, theirs) = connected().map_err(leash::not_spawned)?;
+        let (control, child_socket) = connect().map_err(leash::not_spawned)?;
+
         // The supervisor has its own process group, because neither Ctrl-C nor a signal to this
         // program's group is meant for it.
         let child =
-            command.process_group(0).stdin(Stdio::from(theirs)).spawn().map_err(leash::not_spawned)?;
+            command.process_group(0).stdin(Stdio::from(child_socket)).spawn().map_err(leash::not_spawned)?;
+
         let supervisor = Pid::from_child(&child);
-        let held = work.held;
+        let held = job.held;
         let kill_at = if held.is_some() { Duration::ZERO } else { Duration::MAX };
         Ok(Running { children, signals, supervisor, control, held, grouped, kill_at, finished: false })
     }
 
     /// Waits until the command and its descendants have ended, and returns its exit code. `request`
-    /// asks it to stop, without a time limit; `loss` enforces that, also after a request. Signals to
-    /// this program are passed on.
+    /// asks it to stop, without a time limit; `loss` enforces that, also after a request. Signals
+    /// to this process are passed on.
     pub async fn end(
         mut self,
         loss: impl Future<Output = Lost>,
@@ -157,7 +162,7 @@ impl Running {
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
         let mut lost = None;
-        let mut asked = false;
+        let mut stop_requested = false;
         let mut reporting = true;
         loop {
             if lost.is_some() {
@@ -174,31 +179,31 @@ impl Running {
                     Some(Report::Expired) => drop(lost.get_or_insert_with(expired)),
                     None => reporting = false,
                 },
-                ended = self.children.next() => match ended {
-                    Some(ended) if ended.pid == self.supervisor => {
+                exited = self.children.next() => match exited {
+                    Some(exited) if exited.pid == self.supervisor => {
                         lost = lost.or(self.last_reports().await.then(expired));
-                        self.end_orphans(&ended).await;
+                        self.end_orphans(&exited).await;
                         self.finished = true;
                         return match lost {
-                            Some(why) => Err(Failure::lost(format!("{why}; the command was told to stop"))),
-                            None => Ok(ended.code()),
+                            Some(reason) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
+                            None => Ok(exited.code()),
                         };
                     }
-                    // An orphan that this program adopted.
+                    // An orphan that this process adopted.
                     Some(_) => {}
-                    None => return Err(Failure::lost("the command's supervisor has vanished")),
+                    None => return Err(Failure::lost("the command's supervisor exited unexpectedly")),
                 },
-                Lost { why, grace } = &mut loss => {
+                Lost { why: reason, grace } = &mut loss => {
                     self.kill_at = self.kill_at.min(now().saturating_add(grace));
                     self.control.send(&Order::Until { stop: Duration::ZERO, kill: self.kill_at });
-                    warn(&format!("{why}: stopping the command"));
-                    lost = Some(why);
+                    warn(&format!("{reason}: stopping the command"));
+                    lost = Some(reason);
                 }
-                why = &mut request, if lost.is_none() => {
+                reason = &mut request, if lost.is_none() => {
                     self.control.send(&Order::Signal(Signal::TERM));
-                    warn(&format!("{why}: stopping the command"));
+                    warn(&format!("{reason}: stopping the command"));
                 }
-                signal = self.signals.next() => self.pass_on(signal, &mut asked),
+                signal = self.signals.next() => self.pass_on(signal, &mut stop_requested),
                 () = tokio::time::sleep(interval) => {}
             }
         }
@@ -235,24 +240,24 @@ impl Running {
     }
 
     /// Kills the remaining processes if the supervisor was killed. They have become children of
-    /// this program.
+    /// this process.
     async fn end_orphans(&mut self, supervisor: &Ended) {
         while supervisor.status.signaled() {
             signal_all(Signal::KILL);
             tokio::select! {
-                ended = self.children.next() => if ended.is_none() { return },
-                () = tokio::time::sleep(RENEWAL.0) => {}
+                exited = self.children.next() => if exited.is_none() { return },
+                () = tokio::time::sleep(UPDATE_INTERVAL_MIN) => {}
             }
         }
     }
 
     fn interval(&self) -> Duration {
-        let left = self.held.as_ref().map_or(Duration::MAX, Held::remaining);
-        (left / 4).clamp(RENEWAL.0, RENEWAL.1)
+        let remaining = self.held.as_ref().map_or(Duration::MAX, Held::remaining);
+        (remaining / 4).clamp(UPDATE_INTERVAL_MIN, UPDATE_INTERVAL_MAX)
     }
 
     /// Sends the grant's deadline to the supervisor. The supervisor stops the command by itself
-    /// only if this program does not extend the deadline in time.
+    /// only if this process does not extend the deadline in time.
     fn extend(&mut self) {
         let Some(held) = &self.held else { return };
 
@@ -272,28 +277,46 @@ impl Running {
 
     /// Passes a signal on to the command. The second request to end kills it. At a terminal, the
     /// command has already received Ctrl-C and Ctrl-\ itself.
-    fn pass_on(&self, signal: Signal, asked: &mut bool) {
-        let keyboard = matches!(signal, Signal::INT | Signal::QUIT);
-        if !self.grouped && keyboard {
+    fn pass_on(&self, signal: Signal, stop_requested: &mut bool) {
+        let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
+        if !self.grouped && from_keyboard {
             return;
         }
-        let end = keyboard || signal == Signal::TERM;
-        if end && *asked {
+
+        let is_stop_signal = from_keyboard || signal == Signal::TERM;
+        if is_stop_signal && *stop_requested {
             warn(&format!("received {} again: killing the command", signals::name(signal)));
             return self.control.send(&Order::Kill);
         }
-        *asked |= end;
+
+        *stop_requested |= is_stop_signal;
         self.control.send(&Order::Signal(signal));
     }
 }
 
 /// Returns the reason for a loss that the supervisor reported.
 fn expired() -> String {
-    "lost: it was not renewed in time, as this program did not get to run".to_owned()
+    "lost: not renewed in time, because the tenure process was paused or starved of CPU".to_owned()
 }
 
 /// Writes a line to standard error.
 pub fn warn(text: &str) {
     // If standard error cannot be written, the exit code alone reports the problem.
-    let _ = writeln!(std::io::stderr(), "tenure: {}", line(text));
+    let _ = writeln!(std::io::stderr(), "{}", format_warning(text));
+}
+
+/// Prefixes a message with the binary's name, unless the server has already done so.
+fn format_warning(text: &str) -> String {
+    format!("tenure: {}", line(text.trim_start_matches("tenure: ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_has_exactly_one_prefix() {
+        assert_eq!(format_warning("invalid name"), "tenure: invalid name");
+        assert_eq!(format_warning("tenure: invalid name"), "tenure: invalid name");
+    }
 }

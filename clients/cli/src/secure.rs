@@ -1,5 +1,5 @@
-//! The verb `secure`, which prepares a cluster that is encrypted and asks for logins from its first
-//! moment: an authority, certificates, and a configuration file for each member.
+//! The subcommand `secure`, which generates a CA, certificates and configuration files for a
+//! cluster that uses mTLS and authentication from its first start.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -20,11 +20,12 @@ use crate::failure::Failure;
 use crate::output::say;
 
 const EXAMPLES: &str = "\
-Writes the certificate authority, a folder for each host with its certificate and configuration file, and a client certificate for
-root, the administrator. The name in a client certificate is the user that its programs act as.
+Writes a CA, a directory for each host with its certificate and configuration file, and a client
+certificate for the administrator, root. The common name of a client certificate is its user name.
 
-Files that exist are kept, so the same command adds what is missing. To renew a certificate, remove it and its key first; servers
-take the new files without a restart. To use an authority of your own, put its ca.crt and ca.key there first.
+Existing files are kept, so rerunning the command adds only missing ones. To renew a certificate,
+first remove it and its key; servers reload the files without a restart. To use your own CA, first
+put its ca.crt and ca.key into the output directory.
 
 Examples:
   tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3
@@ -33,32 +34,32 @@ Examples:
 
 const CLIENT_PORT: u16 = 2379;
 /// Common name of the members' certificates. Members accept no other one from each other, because a
-/// client's certificate comes from the same authority.
+/// client's certificate comes from the same CA.
 const MEMBER: &str = "tenure-member";
 const ROOT: &str = "root";
-/// Lifetime of an authority, in days. No certificate may outlive it.
+/// Lifetime of the CA, in days. No certificate may outlive it.
 const AUTHORITY_DAYS: u32 = 7300;
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Secure {
-    /// Names or addresses of all members' hosts, by which clients and members reach them. The peer port is the next one
+    /// Advertised host names or addresses of all members; the peer port is PORT plus 1
     #[arg(long, value_name = "[NAME=]HOST[:PORT],...", value_delimiter = ',', value_parser = host)]
     hosts: Vec<Host>,
-    /// Further names by which clients reach every member, such as a load balancer's
+    /// Additional names for every member's certificate, such as that of a load balancer
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     names: Vec<String>,
-    /// Users to make client certificates for, besides root
+    /// Users to create client certificates for, in addition to root
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = user)]
     users: Vec<String>,
-    /// Folder to write to
-    #[arg(long, value_name = "FOLDER", default_value = "tenure-secure")]
+    /// Output directory
+    #[arg(long, value_name = "DIR", default_value = "tenure-secure")]
     out: PathBuf,
-    /// Folder of a member's files on its host
-    #[arg(long, value_name = "FOLDER", default_value = "/etc/tenure")]
+    /// Directory in which a member's files will be installed on its host
+    #[arg(long, value_name = "DIR", default_value = "/etc/tenure")]
     installed_in: PathBuf,
-    /// Folder of a member's data on its host
-    #[arg(long, value_name = "FOLDER", default_value = "/var/lib/tenure")]
+    /// Data directory on each host
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/tenure")]
     data_dir: PathBuf,
     /// Lifetime of the certificates, in days
     #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS)))]
@@ -83,83 +84,82 @@ impl Host {
 impl Secure {
     pub fn run(self) -> Result<(), Failure> {
         if self.hosts.is_empty() && self.users.is_empty() {
-            return Err(Failure::failed(
-                "nothing to make: name the members with --hosts, or users with --users",
-            ));
+            return Err(Failure::failed("nothing to generate: pass --hosts or --users"));
         }
         for (position, host) in self.hosts.iter().enumerate() {
             if self.hosts[..position].iter().any(|other| other.name == host.name) {
                 return Err(Failure::failed(format!(
-                    "--hosts has {} twice; name them: a={0},b={0}",
+                    "--hosts lists {} twice; use distinct names: a={0},b={0}",
                     host.name
                 )));
             }
         }
+
         folder(&self.out)?;
-        let authority = self.authority()?;
-        let joins = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
+        let ca = self.authority()?;
+        let joins_existing = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
         for host in &self.hosts {
-            self.member(host, &authority, joins)?;
+            self.member(host, &ca, joins_existing)?;
         }
+
         for name in [ROOT].into_iter().chain(self.users.iter().map(String::as_str)) {
             let parameters = CertificateParams::default();
-            self.pair(
-                &self.out.join(name),
-                name,
-                parameters,
-                &[ExtendedKeyUsagePurpose::ClientAuth],
-                &authority,
-            )?;
+            self.pair(&self.out.join(name), name, parameters, &[ExtendedKeyUsagePurpose::ClientAuth], &ca)?;
         }
+
         self.explain()
     }
 
-    /// Returns the authority in the folder. Creates it if there is none.
+    /// Loads the CA from the output directory, or creates it.
     fn authority(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
         let certificate = self.out.join("ca.crt");
         let key = self.out.join("ca.key");
         if certificate.exists() || key.exists() {
-            let named = |path: &Path, error: &dyn std::fmt::Display| {
-                Failure::failed(format!("the authority's {} is of no use: {error}", path.display()))
+            let invalid_file = |path: &Path, error: &dyn std::fmt::Display| {
+                Failure::failed(format!("invalid CA file {}: {error}", path.display()))
             };
-            let text = |path: &Path| fs::read_to_string(path).map_err(|error| named(path, &error));
-            let pair = KeyPair::from_pem(&text(&key)?).map_err(|error| named(&key, &error))?;
-            return Issuer::from_ca_cert_pem(&text(&certificate)?, pair)
-                .map_err(|error| named(&certificate, &error));
+            let text = |path: &Path| fs::read_to_string(path).map_err(|error| invalid_file(path, &error));
+            let key_pair = KeyPair::from_pem(&text(&key)?).map_err(|error| invalid_file(&key, &error))?;
+            return Issuer::from_ca_cert_pem(&text(&certificate)?, key_pair)
+                .map_err(|error| invalid_file(&certificate, &error));
         }
+
         let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let name = format!("Tenure authority {:08x}", random::<u32>());
         parameters.distinguished_name.push(DnType::CommonName, name);
         (parameters.not_before, parameters.not_after) = validity(AUTHORITY_DAYS);
-        let pair = KeyPair::generate().map_err(not_made)?;
-        let signed = parameters.self_signed(&pair).map_err(not_made)?;
-        write(&key, &pair.serialize_pem(), 0o600)?;
+
+        let key_pair = KeyPair::generate().map_err(not_made)?;
+        let signed = parameters.self_signed(&key_pair).map_err(not_made)?;
+        write(&key, &key_pair.serialize_pem(), 0o600)?;
         write(&certificate, &signed.pem(), 0o644)?;
-        Ok(Issuer::new(parameters, pair))
+        Ok(Issuer::new(parameters, key_pair))
     }
 
-    fn member(&self, host: &Host, authority: &Issuer<'_, KeyPair>, joins: bool) -> Result<(), Failure> {
-        let home = self.out.join(&host.name);
-        let is_new = folder(&home)?;
+    fn member(&self, host: &Host, ca: &Issuer<'_, KeyPair>, joins_existing: bool) -> Result<(), Failure> {
+        let directory = self.out.join(&host.name);
+        let is_new = folder(&directory)?;
+
         let mut names = vec![host.address.clone(), "localhost".to_owned(), "127.0.0.1".to_owned()];
         names.extend(self.names.iter().cloned());
         names.sort();
         names.dedup();
         let parameters = CertificateParams::new(names).map_err(not_made)?;
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.pair(&home.join("server"), MEMBER, parameters, &usages, authority)?;
-        let of_authority = fs::read_to_string(self.out.join("ca.crt"));
+        self.pair(&directory.join("server"), MEMBER, parameters, &usages, ca)?;
+
+        let ca_certificate = fs::read_to_string(self.out.join("ca.crt"));
         write(
-            &home.join("ca.crt"),
-            &of_authority.map_err(|error| Failure::failed(error.to_string()))?,
+            &directory.join("ca.crt"),
+            &ca_certificate.map_err(|error| Failure::failed(error.to_string()))?,
             0o644,
         )?;
-        write(&home.join("tenured.yml"), &self.configuration(host, is_new && joins), 0o644)
+        write(&directory.join("tenured.yml"), &self.configuration(host, is_new && joins_existing), 0o644)
     }
 
-    fn configuration(&self, host: &Host, joins: bool) -> String {
+    fn configuration(&self, host: &Host, joins_existing: bool) -> String {
         let quoted = |text: &str| serde_json::Value::from(text).to_string();
         let file = |name: &str| quoted(&self.installed_in.join(name).to_string_lossy());
         let members: Vec<String> = self
@@ -167,21 +167,23 @@ impl Secure {
             .iter()
             .map(|host| format!("{}={}", host.name, host.url(&host.address, true)))
             .collect();
-        let everywhere = if host.address.contains(':') { "::" } else { "0.0.0.0" };
+        let wildcard = if host.address.contains(':') { "::" } else { "0.0.0.0" };
+
         let mut lines = vec![
             format!("name: {}", quoted(&host.name)),
             format!("data-dir: {}", quoted(&self.data_dir.to_string_lossy())),
-            format!("listen-client-urls: {}", quoted(&host.url(everywhere, false))),
+            format!("listen-client-urls: {}", quoted(&host.url(wildcard, false))),
             format!("advertise-client-urls: {}", quoted(&host.url(&host.address, false))),
-            format!("listen-peer-urls: {}", quoted(&host.url(everywhere, true))),
+            format!("listen-peer-urls: {}", quoted(&host.url(wildcard, true))),
             format!("initial-advertise-peer-urls: {}", quoted(&host.url(&host.address, true))),
             format!("initial-cluster: {}", quoted(&members.join(","))),
-            format!("initial-cluster-state: {}", if joins { "existing" } else { "new" }),
+            format!("initial-cluster-state: {}", if joins_existing { "existing" } else { "new" }),
             "initial-auth: root-certificate".to_owned(),
             // Otherwise the history would grow until the quota is used up.
             "auto-compaction-mode: periodic".to_owned(),
             "auto-compaction-retention: 1h".to_owned(),
         ];
+
         for section in ["client", "peer"] {
             lines.push(format!("{section}-transport-security:"));
             lines.push(format!("  cert-file: {}", file("server.crt")));
@@ -200,31 +202,33 @@ impl Secure {
         name: &str,
         mut parameters: CertificateParams,
         usages: &[ExtendedKeyUsagePurpose],
-        authority: &Issuer<'_, KeyPair>,
+        ca: &Issuer<'_, KeyPair>,
     ) -> Result<(), Failure> {
         // Not `with_extension`, which would cut a name with a dot.
-        let named = |kind: &str| PathBuf::from(format!("{}.{kind}", stem.display()));
-        let certificate = named("crt");
-        let key = named("key");
+        let path_with = |kind: &str| PathBuf::from(format!("{}.{kind}", stem.display()));
+        let certificate = path_with("crt");
+        let key = path_with("key");
         match (certificate.exists(), key.exists()) {
             (true, true) => return Ok(()),
             (false, false) => {}
             _ => {
                 let text = format!(
-                    "only one of {0}.crt and {0}.key exists; remove it to make both anew",
+                    "only one of {0}.crt and {0}.key exists; remove it to regenerate both",
                     stem.display()
                 );
                 return Err(Failure::failed(text));
             }
         }
+
         parameters.distinguished_name.push(DnType::CommonName, name);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages.to_vec();
         parameters.use_authority_key_identifier_extension = true;
         (parameters.not_before, parameters.not_after) = validity(self.days);
-        let pair = KeyPair::generate().map_err(not_made)?;
-        let signed = parameters.signed_by(&pair, authority).map_err(not_made)?;
-        write(&key, &pair.serialize_pem(), 0o600)?;
+
+        let key_pair = KeyPair::generate().map_err(not_made)?;
+        let signed = parameters.signed_by(&key_pair, ca).map_err(not_made)?;
+        write(&key, &key_pair.serialize_pem(), 0o600)?;
         write(&certificate, &signed.pem(), 0o644)
     }
 
@@ -232,16 +236,19 @@ impl Secure {
         let out = self.out.display();
         for name in &self.users {
             say(&format!(
-                "{out}/{name}.crt and .key let programs act as {name}; `tenure user add {name} --no-password` adds the user"
+                "{out}/{name}.crt and .key authenticate clients as {name}; `tenure user add {name} \
+                 --no-password` adds the user"
             ))?;
         }
+
         let Some(first) = self.hosts.first() else { return Ok(()) };
         let installed = self.installed_in.display();
-        say("Copy to each host its own folder, and start the members:")?;
+        say("Copy each directory to its host and start the members:")?;
         for host in &self.hosts {
             say(&format!("  {out}/{}/ -> {}:{installed}/", host.name, host.address))?;
         }
         say(&format!("  tenured --config-file {installed}/tenured.yml\n"))?;
+
         say("Then, as the administrator:")?;
         say(&format!(
             "  export TENURE_ENDPOINTS={} TENURE_CACERT={out}/ca.crt",
@@ -250,9 +257,7 @@ impl Secure {
         say(&format!(
             "  export TENURE_CERT={out}/{ROOT}.crt TENURE_KEY={out}/{ROOT}.key\n  tenure whoami\n"
         ))?;
-        say(&format!(
-            "Keep {out}/ca.key where nobody else can read it: it can make a certificate for any user."
-        ))
+        say(&format!("Keep {out}/ca.key secret: it can sign a certificate for any user."))
     }
 }
 
@@ -265,18 +270,23 @@ fn host(text: &str) -> Result<Host, String> {
             None => (rest.to_owned(), None),
         },
     };
+
     let port = port.map_or(Ok(CLIENT_PORT), str::parse).ok().filter(|port| (1..u16::MAX).contains(port));
-    let port = port.ok_or("the port must be a number below 65535; the next one is for the members")?;
+    let port = port.ok_or("the port must be between 1 and 65534; the next port is used for peers")?;
+
     let is_name = |text: &str| {
-        !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it))
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
     };
     if !is_name(&address) && address.parse::<IpAddr>().is_err() {
-        return Err("give a host as NAME, ADDRESS or NAME=HOST:PORT".to_owned());
+        return Err("expected NAME, ADDRESS or NAME=HOST:PORT".to_owned());
     }
+
     let name = name.unwrap_or(&address).to_owned();
-    // The name becomes one of a folder.
-    if name.starts_with('.') || !name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._:".contains(&it)) {
-        return Err("a member's name may have letters, digits, `-`, `_` and `.`".to_owned());
+    // The name is also used as a directory name.
+    if name.starts_with('.')
+        || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte))
+    {
+        return Err("a member's name may contain only letters, digits, `-`, `_` and `.`".to_owned());
     }
     Ok(Host { name, address, port })
 }
@@ -284,14 +294,15 @@ fn host(text: &str) -> Result<Host, String> {
 fn user(name: &str) -> Result<String, String> {
     match name {
         "" => Err("the name is empty".to_owned()),
-        "ca" | MEMBER => Err("this name is taken by the cluster's own certificates".to_owned()),
-        name if name.contains('/') || name.starts_with('.') => Err("a file cannot have this name".to_owned()),
+        "ca" | MEMBER => Err("this name is reserved for the cluster's certificates".to_owned()),
+        name if name.contains('/') || name.starts_with('.') => {
+            Err("the name must not contain / or start with a dot".to_owned())
+        }
         name => Ok(name.to_owned()),
     }
 }
 
-/// Returns the first and the last moment of a certificate. The first one is a day ago, for programs
-/// whose clock is behind.
+/// Returns a certificate's validity period. It starts a day ago to tolerate clock skew.
 fn validity(days: u32) -> (OffsetDateTime, OffsetDateTime) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let now = i64::try_from(now).ok().and_then(|now| OffsetDateTime::from_unix_timestamp(now).ok());
@@ -300,10 +311,10 @@ fn validity(days: u32) -> (OffsetDateTime, OffsetDateTime) {
 }
 
 fn not_made(error: rcgen::Error) -> Failure {
-    Failure::failed(format!("cannot make a certificate: {error}"))
+    Failure::failed(format!("cannot generate a certificate: {error}"))
 }
 
-/// Creates a folder that only its owner may read. Returns false if it exists.
+/// Creates a directory that only its owner may read. Returns false if it exists.
 fn folder(path: &Path) -> Result<bool, Failure> {
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => Ok(true),
@@ -327,18 +338,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_understood_in_all_forms() {
-        let of = |name: &str, address: &str, port| Host { name: name.into(), address: address.into(), port };
+    fn host_parser_accepts_all_forms() {
+        let new_host =
+            |name: &str, address: &str, port| Host { name: name.into(), address: address.into(), port };
         for (text, expected) in [
-            ("10.0.0.1", of("10.0.0.1", "10.0.0.1", 2379)),
-            ("a=db1.example:4001", of("a", "db1.example", 4001)),
-            ("b=[::1]:4001", of("b", "::1", 4001)),
-            ("fd00::1", of("fd00::1", "fd00::1", 2379)),
+            ("10.0.0.1", new_host("10.0.0.1", "10.0.0.1", 2379)),
+            ("a=db1.example:4001", new_host("a", "db1.example", 4001)),
+            ("b=[::1]:4001", new_host("b", "::1", 4001)),
+            ("fd00::1", new_host("fd00::1", "fd00::1", 2379)),
         ] {
             assert_eq!(host(text), Ok(expected));
         }
-        for wrong in ["", "a=", "a b", "../x=h", "h:65535", "h:x", "https://h:1"] {
-            assert!(host(wrong).is_err(), "{wrong}");
+
+        for invalid in ["", "a=", "a b", "../x=h", "h:65535", "h:x", "https://h:1"] {
+            assert!(host(invalid).is_err(), "{invalid}");
         }
     }
 }

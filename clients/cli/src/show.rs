@@ -1,4 +1,5 @@
-//! The verbs `show`, `queue` and `history`, which print one lock, election or service in full.
+//! The subcommands `show`, `queue` and `history`, which print one lock, election or service in
+//! full.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ use crate::output::{self, Format, line, say, say_json};
 use crate::{instances, span, whoami, why};
 
 const SHOW: &str = "\
-Shows the lock, the election and the service of that name, whichever there are.
+Shows every lock, election and service with this name.
 
 Examples:
   tenure show jobs/nightly
@@ -55,7 +56,7 @@ pub struct Queue {
 pub struct History {
     /// The election's name
     name: String,
-    /// At most this many terms, the newest
+    /// Maximum number of terms to show, newest first
     #[arg(long, value_name = "N", default_value_t = 50)]
     limit: i64,
     /// Output format
@@ -68,23 +69,25 @@ pub struct History {
 impl Show {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let found = [
+        let sections = [
             ("lock", lock(&client, &self.name).await?),
             ("election", election(&client, &self.name).await?),
             ("service", instances::of(&client, &self.name).await?),
         ];
-        let found: Vec<_> = found.into_iter().filter_map(|(kind, found)| Some((kind, found?))).collect();
-        if found.is_empty() {
-            return Err(Failure::failed(format!("there is no lock, election or service {}", self.name)));
+        let sections: Vec<_> =
+            sections.into_iter().filter_map(|(kind, sections)| Some((kind, sections?))).collect();
+        if sections.is_empty() {
+            return Err(Failure::failed(format!("no lock, election or service named {}", self.name)));
         }
+
         match self.output {
             Format::Json => {
                 let object: serde_json::Map<String, Value> =
-                    found.into_iter().map(|(kind, (_, json))| (kind.to_owned(), json)).collect();
+                    sections.into_iter().map(|(kind, (_, json))| (kind.to_owned(), json)).collect();
                 say_json(&Value::Object(object))
             }
             Format::Table => {
-                let texts: Vec<String> = found.into_iter().map(|(_, (text, _))| text).collect();
+                let texts: Vec<String> = sections.into_iter().map(|(_, (text, _))| text).collect();
                 say(&texts.join("\n\n"))
             }
         }
@@ -102,16 +105,18 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
     {
         return Ok(None);
     }
+
     let holders = state.holders.iter().map(|holder| {
-        let who = whoami::show(&holder.labels, &holder.owner_id);
+        let holder_name = whoami::show(&holder.labels, &holder.owner_id);
         let token = holder.token.to_string();
         let since = span::ago(holder.since_unix_ms);
-        vec![who, format!("{:x}", holder.session_id), token, since, span::left(holder.remaining_s)]
+        vec![holder_name, format!("{:x}", holder.session_id), token, since, span::left(holder.remaining_s)]
     });
+
     let mut text = format!("lock {}\n", line(name));
     if let Some(delay) = &summary.delay {
-        let left = span::left(delay.remaining_s);
-        text.push_str(&format!("delayed for {left} since {} was lost\n", line(&delay.lost_owner_id)));
+        let remaining = span::left(delay.remaining_s);
+        text.push_str(&format!("delayed for {remaining} since {} was lost\n", line(&delay.lost_owner_id)));
     }
     for holder in &summary.revoked {
         text.push_str(&format!("{}\n", line(&why::revoked(holder))));
@@ -121,6 +126,7 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
         text.push_str("\n\n");
         text.push_str(&queue_table(&state.waiters));
     }
+
     let mut json = lock_json(&summary);
     json["holders"] = state.holders.iter().map(holder_json).collect();
     json["waiters"] = queue_json(&state.waiters);
@@ -128,29 +134,29 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
 }
 
 pub async fn inspect(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
-    let question = InspectLockRequest { name: name.to_owned(), limit: 1_000 };
-    Ok(client.operate().inspect_lock(question).await?)
+    let request = InspectLockRequest { name: name.to_owned(), limit: 1_000 };
+    Ok(client.operate().inspect_lock(request).await?)
 }
 
 fn queue_table(waiters: &[LockWaiter]) -> String {
-    let rows = waiters.iter().enumerate().map(|(place, waiter)| {
-        let wants = waiter.locks.iter().map(|spec| match spec.mode() {
+    let rows = waiters.iter().enumerate().map(|(position, waiter)| {
+        let requested = waiter.locks.iter().map(|spec| match spec.mode() {
             LockMode::Exclusive => spec.name.clone(),
             LockMode::Shared => format!("{} (shared)", spec.name),
             LockMode::Permits => format!("{} ({} permits)", spec.name, spec.permits.max(1)),
         });
         vec![
-            (place + 1).to_string(),
+            (position + 1).to_string(),
             whoami::show(&waiter.labels, &waiter.owner_id),
             span::ago(waiter.since_unix_ms),
-            wants.collect::<Vec<_>>().join(", "),
+            requested.collect::<Vec<_>>().join(", "),
         ]
     });
     output::table(&["PLACE", "WAITER", "SINCE", "WANTS"], rows.collect())
 }
 
 fn queue_json(waiters: &[LockWaiter]) -> Value {
-    let one = |waiter: &LockWaiter| {
+    let to_json = |waiter: &LockWaiter| {
         json!({
             "session": format!("{:x}", waiter.session_id),
             "owner": waiter.owner_id,
@@ -158,7 +164,7 @@ fn queue_json(waiters: &[LockWaiter]) -> Value {
             "sinceUnixMs": waiter.since_unix_ms,
         })
     };
-    waiters.iter().map(one).collect()
+    waiters.iter().map(to_json).collect()
 }
 
 /// Returns the election as text and JSON, or `None` if it has never had a leader and has no
@@ -168,6 +174,7 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
     if state.term.is_none() && state.candidates.is_empty() {
         return Ok(None);
     }
+
     let mut text = format!("election {}\n", line(name));
     match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => text.push_str(&format!(
@@ -186,25 +193,27 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
     if let Some(handover) = &state.handover {
         text.push_str(&format!("\nasked to hand over to {}", line(&handover.to_candidate_id)));
     }
+
     if !state.candidates.is_empty() {
-        let rows = state.candidates.iter().map(|one| {
-            let eligible = if one.ineligible { "no" } else { "yes" };
+        let rows = state.candidates.iter().map(|candidate| {
+            let eligible = if candidate.ineligible { "no" } else { "yes" };
             vec![
-                one.id.clone(),
-                one.priority.to_string(),
-                one.rank.to_string(),
+                candidate.id.clone(),
+                candidate.priority.to_string(),
+                candidate.rank.to_string(),
                 eligible.into(),
-                one.value.clone(),
+                candidate.value.clone(),
             ]
         });
-        let head = &["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"];
-        text.push_str(&format!("\n\n{}", output::table(head, rows.collect())));
+        let header = &["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"];
+        text.push_str(&format!("\n\n{}", output::table(header, rows.collect())));
     }
+
     let json = json!({
         "vacant": state.vacant,
         "pause": state.pause().as_str_name(),
         "term": state.term.as_ref().map(term_json),
-        "candidates": state.candidates.iter().map(|one| one.id.clone()).collect::<Vec<_>>(),
+        "candidates": state.candidates.iter().map(|candidate| candidate.id.clone()).collect::<Vec<_>>(),
         "handoverTo": state.handover.as_ref().map(|handover| handover.to_candidate_id.clone()),
     });
     Ok(Some((text, json)))
@@ -234,6 +243,7 @@ impl Queue {
 impl History {
     pub async fn run(self) -> Result<(), Failure> {
         let terms = self.endpoints.client()?.election(self.name).history(self.limit).await?;
+
         let row = |term: &ElectionTerm| {
             let end = match term.end() {
                 election_term::End::Running => "(leads)".to_owned(),
@@ -241,6 +251,7 @@ impl History {
             };
             vec![term.epoch.to_string(), leader(term), term.token.to_string(), end, term.note.clone()]
         };
+
         let rows = terms.iter().map(row).collect();
         let json = terms.iter().map(term_json).collect();
         output::print_all(

@@ -16,12 +16,12 @@ const OWN: [Number; 2] = [Number::USR1, Number::USR2];
 /// The number of existing [`Signals`].
 static LISTENING: AtomicUsize = AtomicUsize::new(0);
 
-/// Signals that this program waits for. Once this value is created, they no longer end the program
+/// Signals that this process waits for. Once this value is created, they no longer end the program
 /// by themselves, even after it is dropped.
 pub struct Signals(Vec<(Number, Signal)>);
 
 impl Signals {
-    /// Listens to the signals that ask this program to end.
+    /// Listens to the signals that ask this process to end.
     pub fn listen() -> Result<Signals, Failure> {
         Signals::of(&END)
     }
@@ -34,14 +34,16 @@ impl Signals {
     /// Listens to these signals. SIGHUP stays ignored if it was at the start, as `nohup` arranges
     /// for a program and its children.
     fn of(numbers: &[Number]) -> Result<Signals, Failure> {
-        let heeded = numbers.iter().filter(|number| **number != Number::HUP || !ignores_hangup());
+        let handled = numbers.iter().filter(|number| **number != Number::HUP || !ignores_hangup());
         let listen = |number: &Number| {
             let listening = signal(SignalKind::from_raw(number.as_raw()));
-            let listening = listening
-                .map_err(|error| Failure::failed(format!("cannot wait for {}: {error}", name(*number))));
+            let listening = listening.map_err(|error| {
+                Failure::failed(format!("cannot install a handler for {}: {error}", name(*number)))
+            });
             Ok((*number, listening?))
         };
-        let listening = heeded.map(listen).collect::<Result<_, Failure>>()?;
+
+        let listening = handled.map(listen).collect::<Result<_, Failure>>()?;
         LISTENING.fetch_add(1, Ordering::Relaxed);
         Ok(Signals(listening))
     }
@@ -64,24 +66,25 @@ impl Drop for Signals {
     }
 }
 
-/// Waits for `work` or a signal that asks this program to end, whichever comes first.
+/// Waits for `work` or a signal that asks this process to end, whichever comes first.
 pub async fn unless_signalled<T>(work: impl Future<Output = T>) -> Result<Result<T, Number>, Failure> {
     let mut signals = Signals::listen()?;
     tokio::select! {
         biased;
-        done = work => Ok(Ok(done)),
+        result = work => Ok(Ok(result)),
         signal = signals.next() => Ok(Err(signal)),
     }
 }
 
-/// Returns an exit code when a signal should end this program and no other code waits for signals.
+/// Returns an exit code when a signal should end this process and no other code waits for signals.
 /// The kernel ends other processes by itself, but not the first process of a container. For all
 /// others this function never returns.
 pub async fn end_first_process() -> u8 {
-    let first = getpid().as_raw_nonzero().get() == 1;
-    let Some(mut signals) = first.then(|| Signals::listen().ok()).flatten() else {
+    let is_pid_one = getpid().as_raw_nonzero().get() == 1;
+    let Some(mut signals) = is_pid_one.then(|| Signals::listen().ok()).flatten() else {
         return std::future::pending().await;
     };
+
     loop {
         let signal = signals.next().await;
         // The only listener is this function's own.
@@ -107,7 +110,7 @@ pub fn named(text: &str) -> Option<Number> {
     END.iter().chain(&OWN).copied().find(|number| name(*number) == text)
 }
 
-/// Returns whether SIGHUP was ignored when this program started. Always false on systems other than
+/// Returns whether SIGHUP was ignored when this process started. Always false on systems other than
 /// Linux.
 fn ignores_hangup() -> bool {
     static IGNORED: std::sync::OnceLock<bool> = std::sync::OnceLock::new();

@@ -1,5 +1,5 @@
-//! The noun `snapshot`, whose verbs save and restore a cluster's whole state as one file. Each verb
-//! has its own file; this one has the shared parts.
+//! The `snapshot` subcommands, which save and restore a cluster's state as one file. Each has its
+//! own module; this one holds the shared parts.
 
 mod restore;
 mod save;
@@ -23,11 +23,11 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Subcommand)]
 pub enum Snapshot {
-    /// Save the state of a running cluster to a file, while it goes on, or that of a stopped member
+    /// Save a backup of a running cluster or a stopped member
     Save(save::Save),
-    /// Verify a saved file and say what it holds
+    /// Verify a backup and print a summary
     Status(status::Status),
-    /// Make the data directory of a new cluster's member from a saved file, offline
+    /// Restore a backup offline into the data directory of a new cluster member
     Restore(restore::Restore),
 }
 
@@ -52,10 +52,11 @@ impl BackupFile<'_> {
         let metadata = std::fs::metadata(path).map_err(|error| unreadable(path, &error))?;
         if !metadata.is_file() {
             return Err(Failure::failed(format!(
-                "{} is no regular file; a backup is read more than once, so write it to a file first",
+                "{} is not a regular file; a backup is read more than once, so write it to a file first",
                 path.display()
             )));
         }
+
         Ok(BackupFile { path, size: metadata.len() })
     }
 
@@ -68,10 +69,12 @@ impl BackupFile<'_> {
     fn survey(&self) -> Result<VerifiedBackup, Failure> {
         if EtcdFile::is_one(self.path) {
             return Err(Failure::damaged(format!(
-                "{0} is a snapshot of an etcd, not of Tenure; copy it into a running Tenure with `tenure migrate --from-snapshot {0}`",
+                "{0} is an etcd snapshot, not a Tenure backup; import it into a running cluster with \
+                 `tenure migrate --from-snapshot {0}`",
                 self.path.display()
             )));
         }
+
         let bar = progress::Bytes::start("verifying", self.size);
         VerifiedBackup::of(bar.follow(self.open()?)).map_err(|error| Failure::of_backup(self.path, &error))
     }

@@ -5,26 +5,26 @@ use std::time::Duration;
 /// Parses a duration such as `1500ms`, `15s` or `1h30m`. A number without a unit is in seconds.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let has_no_unit = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let span =
+    let duration =
         if has_no_unit { tenure_units::duration(&format!("{text}s")) } else { tenure_units::duration(text) };
-    span.map_err(|_| wrong())
+    duration.map_err(|_| wrong())
 }
 
 /// Parses a TTL. It is rounded up to whole seconds and must be at least 1 s.
 pub fn ttl(text: &str) -> Result<Duration, String> {
     match tenure_client::whole_seconds(parse(text)?) {
-        0 => Err("a time to live is 1s at the least".into()),
+        0 => Err("TTL must be at least 1s".into()),
         seconds => u64::try_from(seconds).map(Duration::from_secs).map_err(|_| wrong()),
     }
 }
 
 fn wrong() -> String {
-    "write a number and ms, s, m or h, such as 15s or 10m".into()
+    "expected a number with the unit ms, s, m or h, such as 15s or 10m".into()
 }
 
 /// Formats a duration in its two largest units, such as `4m12s`.
-pub fn show(span: Duration) -> String {
-    let seconds = span.as_secs();
+pub fn show(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     match seconds {
         0..60 => format!("{seconds}s"),
         60..3_600 => format!("{}m{}s", seconds / 60, seconds % 60),
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_and_shown_as_people_write_them() {
+    fn durations_parse_and_format() {
         for (text, ms) in [("15s", 15_000), ("10m", 600_000), ("2h", 7_200_000), ("250ms", 250), ("7", 7_000)]
         {
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)));
@@ -67,8 +67,10 @@ mod tests {
         for text in ["", "s", "-1s", "1d", "99999999999999999999s", "99999999999999999999"] {
             assert!(parse(text).is_err(), "{text}");
         }
+
         assert_eq!(ttl("1500ms"), Ok(Duration::from_secs(2)));
         assert!(ttl("0").is_err() && ttl("0ms").is_err());
+
         assert_eq!(ago(0), "?");
         for (seconds, text) in [(9, "9s"), (252, "4m12s"), (3_720, "1h2m"), (90_000, "1d1h")] {
             assert_eq!(show(Duration::from_secs(seconds)), text);

@@ -5,7 +5,7 @@
 //! ```text
 //! tenure lock ...             holds the session, makes the decisions, receives the signals
 //!   job-supervisor            this process: adopts orphans, watches the deadline, ends the tree
-//!     the command             started through `leash`, which ties it to this process
+//!     the command             started through `exec`, which ties it to this process
 //!       its descendants
 //! ```
 //!
@@ -26,7 +26,7 @@ use crate::running::control::{Control, Order, Report, now, take_over};
 use crate::running::descendants::{Children, Process, descendants, signal_all};
 use crate::signals::Signals;
 
-/// Hidden verb by which `tenure` starts itself as the supervisor.
+/// Hidden subcommand by which `tenure` starts itself as the supervisor.
 pub const VERB: &str = "__supervise";
 
 /// Name of this process in process lists. It does not contain `tenure`, so that `pkill tenure` does
@@ -49,12 +49,13 @@ const SLEEP_MAX: Duration = Duration::from_millis(500);
 pub struct Supervise {
     /// Process group for the command; 0 for a new one
     group: i32,
-    /// Leave alone what still runs when the command has ended
+    /// Do not stop background processes when the command exits
     #[arg(long)]
     keep_background: bool,
-    /// Start the command only after a deadline has arrived that has not passed
+    /// Start the command only after receiving an unexpired deadline
     #[arg(long)]
     await_deadline: bool,
+    /// Command to run
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -68,12 +69,13 @@ impl Supervise {
         // `tenure` passes them on.
         let _signals = Signals::all()?;
         let children = Children::adopt()?;
-        let connected = || {
+
+        let connect = || {
             let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
             let stdin = take_over(&socket)?;
             Ok((Control::new(socket)?, stdin))
         };
-        let (mut control, stdin) = connected()
+        let (mut control, stdin) = connect()
             .map_err(|error: std::io::Error| Failure::failed(format!("cannot reach the parent: {error}")))?;
 
         // `tenure` may be paused at any point, so the command never runs without a deadline.
@@ -92,6 +94,7 @@ impl Supervise {
         command.arg(leash::VERB).arg(getpid().as_raw_nonzero().to_string()).arg("--").args(&self.command);
         std::os::unix::process::CommandExt::process_group(&mut command, self.group);
         let child = command.stdin(Stdio::from(stdin)).spawn().map_err(leash::not_spawned)?;
+
         let supervisor = Supervisor {
             control,
             connected: true,
@@ -161,18 +164,18 @@ impl Supervisor {
             let pause = self.next_look().saturating_sub(now()).min(SLEEP_MAX);
             tokio::select! {
                 biased;
-                order = self.control.next(), if self.connected => match order {
-                    Some(order) => self.obey(order),
+                instruction = self.control.next(), if self.connected => match instruction {
+                    Some(instruction) => self.obey(instruction),
                     None => {
                         self.connected = false;
                         self.kill();
                     }
                 },
-                ended = self.children.next() => match ended {
-                    Some(ended) if ended.pid == self.command => {
-                        self.code = Some(ended.code());
+                exited = self.children.next() => match exited {
+                    Some(exited) if exited.pid == self.command => {
+                        self.code = Some(exited.code());
                         if self.keep_background && self.killing.is_none() && !self.grant.stopped {
-                            return ended.code();
+                            return exited.code();
                         }
                         let stop = now() + BACKGROUND_WAIT;
                         self.background = Limit { stop, kill: stop + BACKGROUND_STOP, stopped: false };
@@ -185,8 +188,8 @@ impl Supervisor {
         }
     }
 
-    fn obey(&mut self, order: Order) {
-        match order {
+    fn obey(&mut self, instruction: Order) {
+        match instruction {
             Order::Signal(signal) => self.pass_on(signal),
             Order::Until { stop, kill } => {
                 self.grant = Limit { stop, kill, stopped: self.grant.stopped };
@@ -218,7 +221,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops or kills processes whose time has come.
+    /// Stops or kills the processes if a deadline has passed.
     fn look(&mut self) {
         let now = now();
         let expires = self.grant.stops(now);
@@ -233,9 +236,8 @@ impl Supervisor {
             stop_all();
         }
         if self.background.stops(now) {
-            let left = list(&descendants());
-            let text =
-                format!("the command has ended, and what it left in the background is stopped: {left}");
+            let remaining = list(&descendants());
+            let text = format!("the command has exited; stopping its background processes: {remaining}");
             self.control.send(&Report::Warning(text));
             stop_all();
         }
@@ -244,9 +246,9 @@ impl Supervisor {
     /// Kills all descendants, and reports those that cannot be killed. Called repeatedly until none
     /// is left.
     fn kill(&mut self) {
-        let refusing = signal_all(Signal::KILL);
-        if self.killing.is_none() && !refusing.is_empty() {
-            let text = format!("cannot kill what runs as another user: {}", list(&refusing));
+        let denied = signal_all(Signal::KILL);
+        if self.killing.is_none() && !denied.is_empty() {
+            let text = format!("cannot kill processes of another user: {}", list(&denied));
             self.control.send(&Report::Warning(text));
         }
         self.killing.get_or_insert_with(now);

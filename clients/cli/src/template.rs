@@ -1,5 +1,5 @@
-//! Renders templates, and finds out which values they need. Reading the values is left to the
-//! caller, who renders again once they are known.
+//! Renders templates and discovers their dependencies. The caller reads the missing values and
+//! renders again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,27 +47,29 @@ pub enum Rendered {
 /// Renders a template with the known values.
 pub fn render(source: &str, known: &Known) -> Rendered {
     let known = Arc::new(known.clone());
-    let lacking: Arc<Mutex<BTreeSet<Need>>> = Arc::default();
+    let missing: Arc<Mutex<BTreeSet<Need>>> = Arc::default();
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_syntax(syntax());
-    for (name, need) in FUNCTIONS {
+
+    for (name, constructor) in FUNCTIONS {
         let known = known.clone();
-        let lacking = lacking.clone();
+        let missing = missing.clone();
         environment.add_function(name, move |argument: String| {
-            let need = need(argument);
-            known.get(&need).cloned().unwrap_or_else(|| {
-                lacking.lock().insert(need);
+            let dependency = constructor(argument);
+            known.get(&dependency).cloned().unwrap_or_else(|| {
+                missing.lock().insert(dependency);
                 Value::UNDEFINED
             })
         });
     }
-    let found = environment.render_str(source, ());
-    let lacking = std::mem::take(&mut *lacking.lock());
-    match found {
+
+    let result = environment.render_str(source, ());
+    let missing = std::mem::take(&mut *missing.lock());
+    match result {
         // An unknown value may have ended the rendering early.
-        _ if !lacking.is_empty() => Rendered::Lacking(lacking),
+        _ if !missing.is_empty() => Rendered::Lacking(missing),
         Ok(text) => Rendered::Text(text),
         Err(error) => Rendered::Failed(explained(source, &error)),
     }
@@ -81,13 +83,13 @@ fn syntax() -> SyntaxConfig {
     syntax.build().expect("the markers are the default ones")
 }
 
-/// Returns the error with its line and what stands there.
+/// Formats a template error with its line number and source line.
 fn explained(source: &str, error: &Error) -> String {
     let number = error.line().unwrap_or_default();
     let line = source.lines().nth(number.saturating_sub(1)).unwrap_or_default().trim();
     match error.kind() {
         ErrorKind::UndefinedError => format!(
-            "line {number} uses something that does not exist: {line}; `| default(\"...\")` gives it a value"
+            "line {number} uses an undefined value: {line}; add `| default(\"...\")` to provide a fallback"
         ),
         _ => format!("line {number}: {error}"),
     }
@@ -108,20 +110,21 @@ impl Need {
     pub async fn read(&self, client: &Client) -> Result<Value, Failure> {
         match self {
             Need::Key(key) => {
-                let found = client.kv().get(key).await?;
-                Ok(found.first().map_or(Value::UNDEFINED, |record| text(&record.value)))
+                let response = client.kv().get(key).await?;
+                Ok(response.first().map_or(Value::UNDEFINED, |record| text(&record.value)))
             }
             Need::Keys(prefix) => {
-                let found = client.kv().get(prefix).prefix().await?;
-                let below = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
-                let values = found.pairs.iter().map(|record| (below(&record.key), text(&record.value)));
+                let response = client.kv().get(prefix).prefix().await?;
+                let strip_prefix = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+                let values =
+                    response.pairs.iter().map(|record| (strip_prefix(&record.key), text(&record.value)));
                 Ok(values.collect::<BTreeMap<_, _>>().into())
             }
             Need::Service(name) => instances(client, name).await,
             Need::Leader(name) => {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
-                let found = client.operate().election(request).await?;
-                let term = found.term.filter(|_| !found.vacant);
+                let response = client.operate().election(request).await?;
+                let term = response.term.filter(|_| !response.vacant);
                 Ok(term.map_or(Value::UNDEFINED, |term| ls::value(&term).into()))
             }
         }
@@ -132,18 +135,19 @@ fn text(value: &[u8]) -> Value {
     String::from_utf8_lossy(value).into_owned().into()
 }
 
-/// Returns the instances that get work, ordered by id.
+/// Returns the routable instances, ordered by id.
 async fn instances(client: &Client, service: &str) -> Result<Value, Failure> {
     let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
     let selector = Some(InstanceSelector { routable: true, ..InstanceSelector::default() });
     let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
-    let mut found = Vec::new();
+    let mut instances = Vec::new();
+
     loop {
         let page = client.operate().lookup(request.clone()).await?;
-        found.extend(page.instances.iter().map(instance));
+        instances.extend(page.instances.iter().map(instance));
         request.after = page.next;
         if request.after.is_none() {
-            return Ok(found.into());
+            return Ok(instances.into());
         }
     }
 }
@@ -157,6 +161,7 @@ fn instance(instance: &Instance) -> Value {
     });
     let endpoints: Vec<Value> = endpoints.collect();
     let first = registration.endpoints.first().cloned().unwrap_or_default();
+
     Value::from(BTreeMap::<&str, Value>::from([
         ("id", registration.id.into()),
         ("host", first.host.into()),
@@ -174,29 +179,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_tells_what_it_needs_until_it_has_all() {
+    fn render_reports_missing_dependencies() {
         let source = "{% for i in service(\"web\") %}{{ i.host }} {{ key(i.host) }}\n{% endfor %}";
         let web = Need::Service("web".to_owned());
         assert_eq!(render(source, &Known::new()), Rendered::Lacking([web.clone()].into()));
-        let one = Value::from(BTreeMap::from([("host", Value::from("<a>"))]));
-        let mut known = Known::from([(web, Value::from(vec![one]))]);
+
+        let instance = Value::from(BTreeMap::from([("host", Value::from("<a>"))]));
+        let mut known = Known::from([(web, Value::from(vec![instance]))]);
         let key = Need::Key("<a>".to_owned());
         assert_eq!(render(source, &known), Rendered::Lacking([key.clone()].into()));
+
         known.insert(key, "1".into());
         assert_eq!(render(source, &known), Rendered::Text("<a> 1\n".to_owned()));
     }
 
     #[test]
-    fn what_does_not_exist_needs_a_default() {
+    fn undefined_value_requires_a_default() {
         let known = Known::from([(Need::Key("colour".to_owned()), Value::UNDEFINED)]);
         assert_eq!(
             render("a\n{{ key(\"colour\") | default(\"blue\") }}\n", &known),
             Rendered::Text("a\nblue\n".to_owned())
         );
-        let Rendered::Failed(why) = render("a\n{{ key(\"colour\") }}", &known) else {
-            panic!("it has a value")
+
+        let Rendered::Failed(reason) = render("a\n{{ key(\"colour\") }}", &known) else {
+            panic!("rendering must fail")
         };
-        assert!(why.starts_with("line 2") && why.contains("default("), "{why}");
+        assert!(reason.starts_with("line 2") && reason.contains("default("), "{reason}");
         assert!(matches!(render("{% for %}", &known), Rendered::Failed(_)));
     }
 }

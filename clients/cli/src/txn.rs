@@ -1,5 +1,5 @@
-//! The verb `txn`, which evaluates compares and runs the operations that depend on them in one
-//! transaction.
+//! The subcommand `txn`, which evaluates compares and runs the operations that depend on them in
+//! one transaction.
 
 mod grammar;
 mod quotes;
@@ -20,16 +20,17 @@ use crate::keys::{Guarded, pair_json};
 use crate::output::{self, Format, say, say_json};
 
 const EXAMPLES: &str = "\
-Compares: absent(KEY), present(KEY), and value, version, created, changed or lease of (KEY), followed by =, !=, < or > and \
-what it is compared with.
+Conditions: absent(KEY), present(KEY), or one of value(KEY), version(KEY), created(KEY),
+changed(KEY) and lease(KEY), followed by =, !=, < or > and an operand.
 
-Operations: put KEY VALUE, get KEY, del KEY. `get KEY...` and `del KEY...` are for all keys that begin with KEY.
+Operations: put KEY VALUE, get KEY, del KEY. `get KEY...` and `del KEY...` apply to all keys with
+the prefix KEY.
 
-All that follows `put KEY ` is the value, with its blanks and line ends. A key or a value in quotes is read without them, \
-as in etcdctl: \"...\" may have escapes such as \\n, '...' has none. Quotes inside of a value, as in JSON, are kept. Text that can be \
-read in two ways is refused.
+Everything after `put KEY ` is the value, including whitespace and newlines. Keys and values may be
+quoted as in etcdctl: \"...\" supports escapes such as \\n, and '...' is literal. Quotes inside a
+value, as in JSON, are kept. Ambiguous input is rejected.
 
-Exits with 0 if all compares held, with 1 if not.
+Exits with 0 if all conditions hold, and with 1 otherwise.
 
 Examples:
   tenure txn --when 'absent(leader)' --then 'put leader me' --else 'get leader'
@@ -39,7 +40,7 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Txn {
-    /// A condition; may be given several times
+    /// Condition to check; repeatable
     #[arg(long, value_name = "COMPARE")]
     when: Vec<OsString>,
     /// Operation to run if all conditions hold; repeatable
@@ -60,9 +61,10 @@ pub struct Txn {
 impl Txn {
     pub async fn run(self) -> Result<(), Failure> {
         if self.when.is_empty() && self.then.is_empty() && self.otherwise.is_empty() {
-            let text = "there is nothing to do: give --when, --then and --else; standard input is not read";
+            let text = "the transaction is empty: pass --when, --then or --else; standard input is not read";
             return Err(Failure::failed(text));
         }
+
         let kv = self.guarded.kv(&self.endpoints.client()?)?;
         let mut txn = kv.txn();
         for text in &self.when {
@@ -74,12 +76,10 @@ impl Txn {
         for text in &self.otherwise {
             txn = txn.otherwise(operation(&kv, text)?);
         }
+
         let outcome = txn.commit().await?;
         self.print(&outcome)?;
-        match outcome.succeeded {
-            true => Ok(()),
-            false => Err(Failure::failed("what was asked did not hold")),
-        }
+        if outcome.succeeded { Ok(()) } else { Err(Failure::failed("a transaction condition was not met")) }
     }
 
     fn print(&self, outcome: &Outcome) -> Result<(), Failure> {
@@ -88,6 +88,7 @@ impl Txn {
             let json = json!({ "succeeded": outcome.succeeded, "revision": outcome.revision, "responses": responses });
             return say_json(&json);
         }
+
         for response in &outcome.responses {
             match &response.response {
                 Some(Response::ResponseRange(range)) => {
@@ -95,7 +96,7 @@ impl Txn {
                         say(&format!("{} = {}", output::text(&pair.key), output::text(&pair.value)))?;
                     }
                 }
-                Some(Response::ResponseDeleteRange(done)) => say(&format!("{} removed", done.deleted))?,
+                Some(Response::ResponseDeleteRange(result)) => say(&format!("{} removed", result.deleted))?,
                 Some(Response::ResponsePut(_)) => say(&format!("written at revision {}", outcome.revision))?,
                 Some(Response::ResponseTxn(_)) | None => {}
             }
@@ -109,7 +110,7 @@ fn response_json(response: &ResponseOp) -> Value {
         Some(Response::ResponseRange(range)) => {
             json!({ "get": range.kvs.iter().map(pair_json).collect::<Vec<_>>() })
         }
-        Some(Response::ResponseDeleteRange(done)) => json!({ "deleted": done.deleted }),
+        Some(Response::ResponseDeleteRange(result)) => json!({ "deleted": result.deleted }),
         Some(Response::ResponsePut(_)) => json!({ "put": true }),
         Some(Response::ResponseTxn(_)) | None => Value::Null,
     }

@@ -1,4 +1,4 @@
-//! The verb `ui`, which opens the web console.
+//! The subcommand `ui`, which opens the web console.
 
 use std::io::IsTerminal;
 use std::process::{Command, Stdio};
@@ -11,8 +11,8 @@ use crate::failure::Failure;
 use crate::output::say;
 
 const EXAMPLES: &str = "\
-The console is part of every member. Without a desktop, as on a server, the address is only printed. To reach the console of a server
-that listens on 127.0.0.1 alone, run `ssh -L 2379:127.0.0.1:2379 SERVER` first.
+Every member serves the console. Without a desktop session, the URL is only printed. To reach a
+server that listens only on 127.0.0.1, run `ssh -L 2379:127.0.0.1:2379 SERVER` first.
 
 Examples:
   tenure ui
@@ -24,7 +24,7 @@ Examples:
 pub struct Ui {
     /// The lock, election or service to open [default: the overview]
     name: Option<String>,
-    /// Print the address and open nothing
+    /// Print the URL without opening a browser
     #[arg(long)]
     print: bool,
     #[command(flatten)]
@@ -51,13 +51,20 @@ fn address(member: &str, name: Option<&str>) -> String {
 /// so a failure needs no report.
 fn open(address: &str) {
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-    let program = match has_desktop {
-        true => "xdg-open",
-        false if cfg!(target_os = "macos") => "open",
-        false => return,
+    let program = if has_desktop {
+        "xdg-open"
+    } else if cfg!(target_os = "macos") {
+        "open"
+    } else {
+        return;
     };
-    let silent = || Stdio::null();
-    let _ = Command::new(program).arg(address).stdin(silent()).stdout(silent()).stderr(silent()).spawn();
+
+    let _ = Command::new(program)
+        .arg(address)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
 }
 
 #[cfg(test)]
@@ -65,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_leads_to_its_page() {
+    fn console_url_encodes_the_name() {
         assert_eq!(address("http://127.0.0.1:2379", None), "http://127.0.0.1:2379/ui/");
         assert_eq!(address("https://a:1/", Some("jobs/a b")), "https://a:1/ui/#/find/jobs%2Fa%20b");
     }

@@ -1,4 +1,4 @@
-//! The nouns `auth` and `user`: whether the cluster asks for logins, and who may log in.
+//! The `auth`, `user` and `whoami` subcommands.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ Examples:
   tenure --user root auth disable";
 
 const USER_ADD: &str = "\
-Without a password, a random one is made and printed once.
+If no password is given, a random one is generated and printed once.
 
 Examples:
   tenure user add app --role app:readwrite:/app/
@@ -30,11 +30,11 @@ Examples:
 #[derive(Subcommand)]
 #[command(after_help = AUTH)]
 pub enum Auth {
-    /// Show whether the cluster asks for logins
+    /// Show whether authentication is enabled
     Status(One),
-    /// Ask for logins; the user root with the role root must exist
+    /// Enable authentication; the user root must exist and have the role root
     Enable(Here),
-    /// Serve everybody again
+    /// Disable authentication
     Disable(Here),
 }
 
@@ -55,27 +55,28 @@ pub struct One {
 
 #[derive(Subcommand)]
 pub enum User {
-    /// All users
+    /// List all users
     #[command(visible_alias = "list")]
     Ls(One),
-    /// The roles of a user
+    /// Show the roles and permissions of a user
     Show(Named),
     /// Add a user
     Add(Add),
-    /// Remove a user; its logins end at once
+    /// Remove a user and invalidate its tokens
     #[command(visible_alias = "rm")]
     Remove(Name),
-    /// Change a user's password; its logins end at once
+    /// Change a user's password and invalidate its tokens
     #[command(alias = "passwd")]
     Password(Password),
-    /// Give a role to a user
+    /// Grant a role to a user
     Grant(WithRole),
-    /// Take a role from a user
+    /// Revoke a role from a user
     Revoke(WithRole),
 }
 
 #[derive(Args)]
 pub struct Name {
+    /// Name of the user
     name: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -83,6 +84,7 @@ pub struct Name {
 
 #[derive(Args)]
 pub struct Named {
+    /// Name of the user
     name: String,
     #[command(flatten)]
     one: One,
@@ -90,7 +92,9 @@ pub struct Named {
 
 #[derive(Args)]
 pub struct WithRole {
+    /// Name of the user
     name: String,
+    /// Name of the role
     role: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -99,13 +103,13 @@ pub struct WithRole {
 #[derive(Args)]
 #[command(after_help = USER_ADD)]
 pub struct Add {
-    /// Name of the user; a password after it is taken as by etcdctl
+    /// Name of the user, optionally with a password as in etcdctl
     #[arg(value_name = "NAME[:PASSWORD]")]
     name: String,
-    /// A role to give to the user; with a permission and a prefix of keys, the role is made
+    /// Role to grant; if a permission and key prefix are given, the role is created
     #[arg(long, value_name = "ROLE[:PERMISSION:PREFIX]")]
     role: Vec<String>,
-    /// Log in by client certificate alone; its common name is the user's name
+    /// Authenticate only by a client certificate whose common name is the user name
     #[arg(long)]
     no_password: bool,
     #[command(flatten)]
@@ -116,6 +120,7 @@ pub struct Add {
 
 #[derive(Args)]
 pub struct Password {
+    /// Name of the user
     name: String,
     #[command(flatten)]
     password: NewPassword,
@@ -134,7 +139,7 @@ struct NewPassword {
         conflicts_with = "ask"
     )]
     new_password: Option<String>,
-    /// Ask for the new password
+    /// Prompt for the new password
     #[arg(long)]
     ask: bool,
 }
@@ -143,17 +148,18 @@ struct NewPassword {
 const SHORT: usize = 12;
 
 impl NewPassword {
-    /// Returns the new password, and whether it was made here and has to be printed.
+    /// Returns the new password, and whether it was generated and has to be printed.
     fn take(self) -> Result<(String, bool), Failure> {
-        let given = match (self.new_password, self.ask) {
+        let password = match (self.new_password, self.ask) {
             (Some(password), _) => password,
             (None, true) => ask_password("New password: ")?,
             (None, false) => return Ok((random_password(), true)),
         };
-        if given.chars().count() < SHORT {
-            warn("the password is short enough to be guessed");
+
+        if password.chars().count() < SHORT {
+            warn("the password is short and may be easy to guess");
         }
-        Ok((given, false))
+        Ok((password, false))
     }
 }
 
@@ -166,21 +172,21 @@ fn random_password() -> String {
 impl Auth {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
-            Auth::Status(one) => {
-                let status = one.endpoints.client()?.users().status(AuthStatusRequest {}).await?;
-                let facts = vec![
+            Auth::Status(args) => {
+                let status = args.endpoints.client()?.users().status(AuthStatusRequest {}).await?;
+                let fields = vec![
                     Fact::new("enabled", "logins", status.enabled),
                     Fact::new("revision", "changes of users", status.auth_revision),
                 ];
-                output::print(one.output, facts)
+                output::print(args.output, fields)
             }
-            Auth::Enable(here) => {
-                here.endpoints.client()?.users().enable(AuthEnableRequest {}).await?;
-                say("enabled: every call now needs a login")
+            Auth::Enable(args) => {
+                args.endpoints.client()?.users().enable(AuthEnableRequest {}).await?;
+                say("enabled: all requests now require authentication")
             }
-            Auth::Disable(here) => {
-                here.endpoints.client()?.users().disable(AuthDisableRequest {}).await?;
-                say("disabled: everybody who reaches the cluster may do everything")
+            Auth::Disable(args) => {
+                args.endpoints.client()?.users().disable(AuthDisableRequest {}).await?;
+                say("disabled: all clients now have full access")
             }
         }
     }
@@ -189,14 +195,14 @@ impl Auth {
 impl User {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
-            User::Ls(one) => {
-                let users = one.endpoints.client()?.users().list(AuthUserListRequest {}).await?.users;
+            User::Ls(args) => {
+                let users = args.endpoints.client()?.users().list(AuthUserListRequest {}).await?.users;
                 let rows = users.iter().map(|name| vec![name.clone()]).collect();
-                output::print_all(one.output, &["USER"], rows, users.into())
+                output::print_all(args.output, &["USER"], rows, users.into())
             }
-            User::Show(Named { name, one }) => {
-                let users = one.endpoints.client()?.users();
-                show(&users, &name, one.output).await
+            User::Show(Named { name, one: args }) => {
+                let users = args.endpoints.client()?.users();
+                show(&users, &name, args.output).await
             }
             User::Add(add) => add.run().await,
             User::Remove(Name { name, endpoints }) => {
@@ -204,14 +210,14 @@ impl User {
                 say("removed")
             }
             User::Password(Password { name, password, endpoints }) => {
-                let (password, is_new) = password.take()?;
+                let (password, is_generated) = password.take()?;
                 let change = AuthUserChangePasswordRequest {
                     name,
                     password: password.clone(),
                     ..AuthUserChangePasswordRequest::default()
                 };
                 endpoints.client()?.users().change_password(change).await?;
-                if is_new { say(&password) } else { say("changed") }
+                if is_generated { say(&password) } else { say("changed") }
             }
             User::Grant(WithRole { name, role, endpoints }) => {
                 let grant = AuthUserGrantRoleRequest { user: name, role };
@@ -235,13 +241,13 @@ impl Add {
             self.name = name.to_owned();
             self.password.new_password.get_or_insert_with(|| password.to_owned());
         }
+
         let roles: Vec<(String, Option<role::Allowed>)> =
             self.role.iter().map(|text| role::with_permission(text)).collect::<Result<_, _>>()?;
         let users = self.endpoints.client()?.users();
-        let (password, is_new) = match self.no_password {
-            true => (String::new(), false),
-            false => self.password.take()?,
-        };
+        let (password, is_generated) =
+            if self.no_password { (String::new(), false) } else { self.password.take()? };
+
         let add = AuthUserAddRequest {
             name: self.name.clone(),
             password: password.clone(),
@@ -250,38 +256,42 @@ impl Add {
         };
         users.add(add).await?;
         // Printed first, because a failure below must not lose it.
-        if is_new {
+        if is_generated {
             say(&password)?;
         }
-        for (role, allowed) in roles {
-            if let Some(allowed) = allowed {
+
+        for (role, permission) in roles {
+            if let Some(permission) = permission {
                 role::make(&users, &role).await?;
-                role::allow(&users, &role, allowed).await?;
+                role::allow(&users, &role, permission).await?;
             }
             users.grant_role(AuthUserGrantRoleRequest { user: self.name.clone(), role }).await?;
         }
-        if is_new { Ok(()) } else { say("added") }
+        if is_generated { Ok(()) } else { say("added") }
     }
 }
 
 /// Prints a user's roles and what they allow.
 async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> {
     let roles = users.get(AuthUserGetRequest { name: name.to_owned() }).await?.roles;
-    let mut allowed = Vec::new();
+    let mut permissions = Vec::new();
     for role in &roles {
         match users.role(AuthRoleGetRequest { role: role.clone() }).await {
-            Ok(found) => allowed.extend(found.perm.into_iter().map(|perm| (role.clone(), perm))),
+            Ok(response) => permissions.extend(response.perm.into_iter().map(|perm| (role.clone(), perm))),
             // The role `root` needs no record.
-            Err(_) if role == "root" => allowed.push((role.clone(), role::everything())),
+            Err(_) if role == "root" => permissions.push((role.clone(), role::everything())),
             Err(error) => return Err(error.into()),
         }
     }
-    let rows = allowed.iter().map(|(role, perm)| [vec![role.clone()], role::row(perm)].concat()).collect();
+
+    let rows =
+        permissions.iter().map(|(role, perm)| [vec![role.clone()], role::row(perm)].concat()).collect();
     let json = json!({
         "user": name,
         "roles": roles,
-        "permissions": allowed.iter().map(|(_, perm)| role::json(perm)).collect::<Vec<Value>>(),
+        "permissions": permissions.iter().map(|(_, perm)| role::json(perm)).collect::<Vec<Value>>(),
     });
+
     if format == Format::Table {
         say(&format!("{}: {}", output::line(name), output::line(&roles.join(", "))))?;
     }

@@ -1,6 +1,6 @@
-//! The verb `watch`, which follows changes of keys, locks, an election or a service. On a terminal,
-//! locks and services are shown as a table that is redrawn. Otherwise each change is printed on its
-//! own line.
+//! The subcommand `watch`, which follows changes of keys, locks, an election or a service. On a
+//! terminal, locks and services are shown as a table that is redrawn. Otherwise each change is
+//! printed on its own line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -22,7 +22,8 @@ use crate::ls::{LOCK_HEAD, leader, lock_json, lock_row, term_json, value};
 use crate::output::{self, Format, say, say_json};
 
 const EXAMPLES: &str = "\
-Goes on until Ctrl-C, or until nobody reads what it prints, as after `| head -n 1`. Misses nothing, even while members are lost.
+Runs until Ctrl-C or until standard output is closed, as by `| head -n 1`. No events are lost when
+members fail.
 
 Examples:
   tenure watch jobs/ --prefix
@@ -35,25 +36,25 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Watch {
-    /// The key
+    /// Key to watch
     #[arg(required_unless_present_any = ["locks", "election", "service"])]
     key: Option<OsString>,
-    /// All keys that begin with KEY
+    /// Watch all keys with the prefix KEY
     #[arg(long, requires = "key")]
     prefix: bool,
-    /// KEY is in hexadecimal
+    /// Decode KEY from hexadecimal
     #[arg(long, requires = "key")]
     hex: bool,
-    /// From that revision on, which may be past
+    /// Start at this revision, which may be in the past
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true, requires = "key")]
     from: i64,
-    /// Locks whose names begin so; all, if no name is given
+    /// Watch the locks with this name prefix, or all locks if it is omitted
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = "", conflicts_with = "key")]
     locks: Option<String>,
-    /// Each term and each vacancy of an election
+    /// Watch the terms and vacancies of an election
     #[arg(long, value_name = "NAME", conflicts_with_all = ["key", "locks"])]
     election: Option<String>,
-    /// The instances of a service
+    /// Watch the instances of a service
     #[arg(long, value_name = "NAME", conflicts_with_all = ["key", "locks", "election"])]
     service: Option<String>,
     /// Output format
@@ -67,7 +68,7 @@ impl Watch {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         tokio::select! {
-            done = self.follow(&client) => done,
+            result = self.follow(&client) => result,
             () = output::reader_gone() => Ok(()),
         }
     }
@@ -86,14 +87,15 @@ impl Watch {
     }
 
     async fn keys(&self, client: &Client, key: &OsStr) -> Result<(), Failure> {
-        let watching = client.watch(key_bytes(key, self.hex)?).from(self.from);
-        let mut watch = if self.prefix { watching.prefix().await? } else { watching.await? };
+        let builder = client.watch(key_bytes(key, self.hex)?).from(self.from);
+        let mut watch = if self.prefix { builder.prefix().await? } else { builder.await? };
+
         loop {
             let change = watch.next().await?;
             for event in change.events {
                 let put = event.r#type() == EventType::Put;
                 let pair = event.kv.unwrap_or_default();
-                let what = if put { "put" } else { "del" };
+                let kind = if put { "put" } else { "del" };
                 let key = output::text(&pair.key);
                 say(&match self.output {
                     Format::Json if put => {
@@ -103,9 +105,9 @@ impl Watch {
                         &json!({ "revision": change.revision, "del": output::json(&pair.key) }),
                     ),
                     Format::Table if put => {
-                        format!("{}  {what}  {key} = {}", change.revision, output::text(&pair.value))
+                        format!("{}  {kind}  {key} = {}", change.revision, output::text(&pair.value))
                     }
-                    Format::Table => format!("{}  {what}  {key}", change.revision),
+                    Format::Table => format!("{}  {kind}  {key}", change.revision),
                 })?;
             }
         }
@@ -120,27 +122,28 @@ impl Watch {
         let request = WatchLocksRequest { name: prefix.to_owned(), prefix: true };
         let mut watch = client.operate().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
-        let mut whole = false;
-        let mut opening = 0;
+        let mut synced = false;
+        let mut generation = 0;
         // Locks from before a reconnect that the new state has not listed yet.
         let mut missing = BTreeSet::new();
+
         loop {
-            let mut told = watch.next().await?;
-            if told.reset || opening != watch.openings() {
-                opening = watch.openings();
+            let mut response = watch.next().await?;
+            if response.reset || generation != watch.openings() {
+                generation = watch.openings();
                 missing = locks.keys().cloned().collect();
-                whole = false;
+                synced = false;
             }
 
-            for lock in &told.locks {
+            for lock in &response.locks {
                 missing.remove(&lock.name);
             }
-            if told.complete {
+            if response.complete {
                 let free = |name| LockSummary { name, ..LockSummary::default() };
-                told.locks.extend(std::mem::take(&mut missing).into_iter().map(free));
+                response.locks.extend(std::mem::take(&mut missing).into_iter().map(free));
             }
 
-            for lock in told.locks {
+            for lock in response.locks {
                 if !self.live() {
                     say(&match self.output {
                         Format::Json => output::json_line(&lock_json(&lock)),
@@ -148,13 +151,15 @@ impl Watch {
                     })?;
                 }
                 let free = lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none();
-                match free {
-                    true => locks.remove(&lock.name),
-                    false => locks.insert(lock.name.clone(), lock),
-                };
+                if free {
+                    locks.remove(&lock.name);
+                } else {
+                    locks.insert(lock.name.clone(), lock);
+                }
             }
-            whole |= told.complete;
-            if whole && self.live() {
+
+            synced |= response.complete;
+            if synced && self.live() {
                 redraw(&output::table(LOCK_HEAD, locks.values().map(lock_row).collect()))?;
             }
         }
@@ -163,12 +168,13 @@ impl Watch {
     async fn election(&self, client: &Client, name: &str) -> Result<(), Failure> {
         let mut observer = client.election(name).observe();
         loop {
-            let news = observer.next().await?;
+            let event = observer.next().await?;
             if self.output == Format::Json {
-                say_json(&election_json(&news))?;
+                say_json(&election_json(&event))?;
                 continue;
             }
-            say(&output::line(&match &news {
+
+            say(&output::line(&match &event {
                 ElectionNews::Started(term) => {
                     format!(
                         "epoch {}  led by {} ({})  token {}",
@@ -179,10 +185,12 @@ impl Watch {
                     )
                 }
                 ElectionNews::Ended(term) => {
-                    let how = term.end().as_str_name().to_lowercase().replace('_', " ");
-                    format!("epoch {}  ended: {how} {}", term.epoch, term.note).trim_end().to_owned()
+                    let cause = term.end().as_str_name().to_lowercase().replace('_', " ");
+                    format!("epoch {}  ended: {cause} {}", term.epoch, term.note).trim_end().to_owned()
                 }
-                ElectionNews::Proclaimed(said) => format!("epoch {}  proclaims {}", said.epoch, said.value),
+                ElectionNews::Proclaimed(proclamation) => {
+                    format!("epoch {}  proclaims {}", proclamation.epoch, proclamation.value)
+                }
                 ElectionNews::Vacant(_) => "nobody leads".to_owned(),
                 ElectionNews::Gap(gap) => {
                     format!("epochs {} to {} are not on record any more", gap.from, gap.to)
@@ -197,25 +205,26 @@ impl Watch {
         let request = WatchInstancesRequest { services, ..WatchInstancesRequest::default() };
         let mut watch = client.operate().watch_instances(request);
         let mut instances: BTreeMap<String, Instance> = BTreeMap::new();
-        let mut coming = BTreeMap::new();
-        let mut opening = 0;
+        let mut snapshot = BTreeMap::new();
+        let mut generation = 0;
+
         loop {
             let event = watch.next().await?.event;
-            if matches!(event, Some(Event::Reset(_))) || opening != watch.openings() {
-                opening = watch.openings();
-                coming.clear();
+            if matches!(event, Some(Event::Reset(_))) || generation != watch.openings() {
+                generation = watch.openings();
+                snapshot.clear();
             }
 
             match event {
                 Some(Event::SnapshotPart(part)) => {
-                    coming.extend(part.instances.into_iter().map(|instance| (id(&instance), instance)));
+                    snapshot.extend(part.instances.into_iter().map(|instance| (id(&instance), instance)));
                     continue;
                 }
                 Some(Event::SnapshotEnd(_)) => {
-                    for id in instances.keys().filter(|id| !coming.contains_key(*id)) {
+                    for id in instances.keys().filter(|id| !snapshot.contains_key(*id)) {
                         self.removed(id)?;
                     }
-                    instances = std::mem::take(&mut coming);
+                    instances = std::mem::take(&mut snapshot);
                     for instance in instances.values() {
                         self.line(instance)?;
                     }
@@ -232,6 +241,7 @@ impl Watch {
                 }
                 Some(Event::Bookmark(_) | Event::Reset(_)) | None => continue,
             }
+
             if self.live() {
                 redraw(&output::table(instances::HEAD, instances.values().map(instances::row).collect()))?;
             }
@@ -256,14 +266,16 @@ impl Watch {
 }
 
 fn id(instance: &Instance) -> String {
-    instance.registration.as_ref().map(|one| one.id.clone()).unwrap_or_default()
+    instance.registration.as_ref().map(|registration| registration.id.clone()).unwrap_or_default()
 }
 
-fn election_json(news: &ElectionNews) -> serde_json::Value {
-    match news {
+fn election_json(event: &ElectionNews) -> serde_json::Value {
+    match event {
         ElectionNews::Started(term) => json!({ "started": term_json(term) }),
         ElectionNews::Ended(term) => json!({ "ended": term_json(term) }),
-        ElectionNews::Proclaimed(said) => json!({ "proclaimed": said.value, "epoch": said.epoch }),
+        ElectionNews::Proclaimed(proclamation) => {
+            json!({ "proclaimed": proclamation.value, "epoch": proclamation.epoch })
+        }
         ElectionNews::Vacant(vacant) => json!({ "vacantAfter": vacant.epoch }),
         ElectionNews::Gap(gap) => json!({ "gap": [gap.from, gap.to] }),
         ElectionNews::Progress(_) => json!({}),

@@ -1,4 +1,4 @@
-//! The verb `why`, which explains in one paragraph why a lock is not free, or who leads an
+//! The subcommand `why`, which explains in one paragraph why a lock is not free, or who leads an
 //! election.
 
 use clap::Args;
@@ -33,6 +33,7 @@ impl Why {
         let client = self.endpoints.client()?;
         let lock = inspect(&client, &self.name).await?;
         let election = leading(&client, &self.name).await?;
+
         let mut paragraphs = Vec::new();
         if election.term.is_some() || !election.candidates.is_empty() {
             paragraphs.push(about_election(&self.name, &election));
@@ -42,6 +43,7 @@ impl Why {
         if paragraphs.is_empty() || !lock.holders.is_empty() || !lock.waiters.is_empty() || delayed {
             paragraphs.push(about_lock(&self.name, &lock));
         }
+
         let paragraphs: Vec<String> = paragraphs.iter().map(|text| line(text)).collect();
         say(&paragraphs.join("\n"))
     }
@@ -53,8 +55,7 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
         [] if !summary.revoked.is_empty() => format!("The lock {name} is not free yet."),
         [] => match &summary.delay {
             Some(delay) => format!(
-                "The lock {name} is held by nobody, but {} was lost under it{}, and it asked that nobody have it for a while: \
-                 free in {}.",
+                "The lock {name} is in its lock delay, because {} was lost{}: free in {}.",
                 if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
                 because(&delay.reason),
                 span::left(delay.remaining_s)
@@ -62,7 +63,7 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
             None => format!("The lock {name} is free."),
         },
         holders => {
-            let named: Vec<String> = holders.iter().take(NAMED_MAX).map(holder).collect();
+            let listed: Vec<String> = holders.iter().take(NAMED_MAX).map(holder).collect();
             let more = holders.len().saturating_sub(NAMED_MAX);
             let more = if more > 0 { format!(", and {more} more") } else { String::new() };
             let mode = match summary.mode() {
@@ -72,20 +73,22 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
                     format!("held ({} of {} permits)", summary.permits_used, summary.capacity)
                 }
             };
-            format!("The lock {name} is {mode} by {}{more}.", named.join("; "))
+            format!("The lock {name} is {mode} by {}{more}.", listed.join("; "))
         }
     };
+
     for holder in summary.revoked.iter().take(NAMED_MAX) {
         text.push_str(&format!(" {}.", revoked(holder)));
     }
-    if let Some(asked) = state.holders.iter().find_map(|holder| holder.release_requested.as_ref()) {
-        text.push_str(&format!(" {} has asked for it{}.", asked.by, because(&asked.reason)));
+    if let Some(request) = state.holders.iter().find_map(|holder| holder.release_requested.as_ref()) {
+        text.push_str(&format!(" {} has requested its release{}.", request.by, because(&request.reason)));
     }
+
     match &state.waiters[..] {
-        [] => text.push_str(" Nobody waits for it."),
+        [] => text.push_str(" There are no waiters."),
         [next, rest @ ..] => {
-            let who = whoami::show(&next.labels, &next.owner_id);
-            text.push_str(&format!(" Next is {who}, waiting for {}", span::ago(next.since_unix_ms)));
+            let client = whoami::show(&next.labels, &next.owner_id);
+            text.push_str(&format!(" Next is {client}, waiting for {}", span::ago(next.since_unix_ms)));
             match rest.len() {
                 0 => text.push('.'),
                 count => text.push_str(&format!(", and {count} behind it.")),
@@ -96,19 +99,22 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
 }
 
 fn holder(holder: &LockHolder) -> String {
-    let who = whoami::show(&holder.labels, &holder.owner_id);
+    let client = whoami::show(&holder.labels, &holder.owner_id);
     let command = holder.labels.get("command").map(|command| format!(" (`{command}`)")).unwrap_or_default();
     let since = span::ago(holder.since_unix_ms);
-    let left = span::left(holder.remaining_s);
-    format!("{who}{command} for {since}, under token {}; if it is dead, it is free in {left}", holder.token)
+    let remaining = span::left(holder.remaining_s);
+    format!(
+        "{client}{command} for {since}, under token {}; if it is dead, it is free in {remaining}",
+        holder.token
+    )
 }
 
 /// Explains why successors wait for a revoked holder.
 pub fn revoked(holder: &LockHolder) -> String {
-    let who = whoami::show(&holder.labels, &holder.owner_id);
+    let client = whoami::show(&holder.labels, &holder.owner_id);
     let limit = if holder.remaining_s < 0 { "its TTL".to_owned() } else { span::left(holder.remaining_s) };
     format!(
-        "Token {} of {who} was revoked; successors wait until it has stopped, at most {limit}",
+        "Token {} of {client} was revoked; successors wait until it has stopped, at most {limit}",
         holder.token
     )
 }
@@ -131,30 +137,32 @@ fn about_election(name: &str, state: &ElectionLeaderResponse) -> String {
         }
         None => {
             let pause = match state.pause() {
-                Pause::LockDelay => "the last leader was lost, and its delay is not over",
+                Pause::LockDelay => "the last leader was lost, and the lock delay has not expired",
                 Pause::Revocation => {
-                    "the last term was revoked; the successor waits until its leader has stopped or its TTL has passed"
+                    "the last term was revoked; the successor waits until its leader has stopped or \
+                     its TTL has passed"
                 }
-                Pause::Settle => "better candidates are waited for",
-                Pause::NoCandidate => "nobody stands that can be elected",
+                Pause::Settle => "waiting for better candidates during the settle time",
+                Pause::NoCandidate => "there is no eligible candidate",
                 Pause::None => "the next leader is being elected",
             };
-            format!("The election {name} is led by nobody: {pause}.")
+            format!("The election {name} has no leader: {pause}.")
         }
     };
+
     if let Some(process) = leader_process(state) {
         text.push_str(&format!(" That leader is process {process}."));
     }
     if let Some(handover) = &state.handover {
-        text.push_str(&format!(" It is asked to hand over to {}.", handover.to_candidate_id));
+        text.push_str(&format!(" A handover to {} has been requested.", handover.to_candidate_id));
     }
+
     match state.candidates.first() {
         Some(first) => {
             let count = state.candidates.len();
-            let stand = if count == 1 { "One more stands".to_owned() } else { format!("{count} more stand") };
-            text.push_str(&format!(" {stand}; the first in line is {}.", first.id));
+            text.push_str(&format!(" Waiting candidates: {count}; the first in line is {}.", first.id));
         }
-        None => text.push_str(" Nobody else stands."),
+        None => text.push_str(" There are no other candidates."),
     }
     text
 }

@@ -33,20 +33,22 @@ impl Member {
         program: &Path,
         name: &str,
         arguments: Vec<String>,
-        tell: mpsc::Sender<News>,
+        events: mpsc::Sender<News>,
     ) -> Result<Member, Failure> {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.process_group(0).kill_on_drop(true).spawn().map_err(|error| {
-            let what = "build it with `cargo build --bin tenured`, or say where it is with --tenured";
-            Failure::failed(format!("cannot start {}: {error}; {what}", program.display()))
+            let hint = "build it with `cargo build --bin tenured`, or pass its path with --tenured";
+            Failure::failed(format!("cannot start {}: {error}; {hint}", program.display()))
         })?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let pid = pid.ok_or_else(|| Failure::failed(format!("{name} ended at once")))?;
+        let pid = pid.ok_or_else(|| Failure::failed(format!("{name} exited immediately")))?;
+
         let outputs = [
-            child.stdout.take().map(|output| tokio::spawn(read(output, name.to_owned(), tell.clone()))),
-            child.stderr.take().map(|output| tokio::spawn(read(output, name.to_owned(), tell.clone()))),
+            child.stdout.take().map(|output| tokio::spawn(read(output, name.to_owned(), events.clone()))),
+            child.stderr.take().map(|output| tokio::spawn(read(output, name.to_owned(), events.clone()))),
         ];
+
         let (kill, killed) = watch::channel(false);
         let member = name.to_owned();
         tokio::spawn(async move {
@@ -56,8 +58,9 @@ impl Member {
                 let _ = output.await;
             }
             let end = End(status.map_or_else(|error| error.to_string(), |status| status.to_string()));
-            let _ = tell.send(News::Ended { member, end }).await;
+            let _ = events.send(News::Ended { member, end }).await;
         });
+
         Ok(Member { pid, kill })
     }
 
@@ -80,13 +83,14 @@ async fn wait(child: &mut Child, mut killed: watch::Receiver<bool>) -> std::io::
     child.wait().await
 }
 
-async fn read(output: impl AsyncRead + Unpin, member: String, tell: mpsc::Sender<News>) {
+async fn read(output: impl AsyncRead + Unpin, member: String, events: mpsc::Sender<News>) {
     let mut lines = BufReader::new(output).lines();
+
     // Lines that are not UTF-8 are skipped.
     loop {
         match lines.next_line().await {
             Ok(Some(line)) => {
-                if tell.send(News::Line { member: member.clone(), line }).await.is_err() {
+                if events.send(News::Line { member: member.clone(), line }).await.is_err() {
                     return;
                 }
             }

@@ -29,11 +29,11 @@ const IS_BUCKET: u32 = 0x01;
 /// The reason why a file cannot be read as a database.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("it cannot be read: {0}")]
+    #[error("read failed: {0}")]
     Io(#[from] std::io::Error),
-    #[error("it is no bbolt database: neither of its first pages says so")]
+    #[error("not a bbolt database: no valid meta page")]
     Foreign,
-    #[error("it is damaged: {0}")]
+    #[error("the file is corrupt: {0}")]
     Damaged(String),
 }
 
@@ -73,9 +73,10 @@ impl Bolt {
         let (page_bytes, meta) = meta(&file, bytes)?;
         let pages = Pages { file, page_bytes, count: meta.pages.min(bytes / page_bytes) };
         if pages.count < meta.pages {
-            let text = format!("it should have {} pages of {page_bytes} bytes, but ends before", meta.pages);
+            let text = format!("truncated, expected {} pages of {page_bytes} bytes", meta.pages);
             return Err(Error::Damaged(text));
         }
+
         let mut buckets = BTreeMap::new();
         pages.each(&Bucket::Root(meta.root), |element| {
             if element.is_bucket {
@@ -97,16 +98,18 @@ impl Bolt {
         mut visit: impl FnMut(Record<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let Some(bucket) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
-        self.pages.each(bucket, |Element { key, value, at, is_bucket }| match is_bucket {
-            true => Ok(()),
-            false => visit(Record { key, value, at }),
-        })
+        self.pages.each(
+            bucket,
+            |Element { key, value, at: offset, is_bucket }| {
+                if is_bucket { Ok(()) } else { visit(Record { key, value, at: offset }) }
+            },
+        )
     }
 
     /// Reads part of the file, at an offset from an earlier [`Record`].
-    pub fn read(&self, at: u64, length: usize) -> Result<Vec<u8>, Error> {
+    pub fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, Error> {
         let mut bytes = vec![0; length];
-        self.pages.file.read_exact_at(&mut bytes, at)?;
+        self.pages.file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
     }
 }
@@ -126,33 +129,35 @@ fn meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
         Some((page_bytes, _)) => vec![*page_bytes],
         None => (9..=20).map(|bits| 1 << bits).collect(),
     };
-    let mut found = first;
+
+    let mut newest = first;
     for page_bytes in candidates {
-        if let Some((said, meta)) = meta_at(file, bytes, u64::from(page_bytes))?
-            && said == page_bytes
-            && found.as_ref().is_none_or(|(_, other)| other.transaction < meta.transaction)
+        if let Some((stored_page_bytes, meta)) = meta_at(file, bytes, u64::from(page_bytes))?
+            && stored_page_bytes == page_bytes
+            && newest.as_ref().is_none_or(|(_, other)| other.transaction < meta.transaction)
         {
-            found = Some((said, meta));
+            newest = Some((stored_page_bytes, meta));
         }
     }
-    found.map(|(page_bytes, meta)| (u64::from(page_bytes), meta)).ok_or(Error::Foreign)
+    newest.map(|(page_bytes, meta)| (u64::from(page_bytes), meta)).ok_or(Error::Foreign)
 }
 
-fn meta_at(file: &File, bytes: u64, at: u64) -> Result<Option<(u32, Meta)>, Error> {
+fn meta_at(file: &File, bytes: u64, offset: u64) -> Result<Option<(u32, Meta)>, Error> {
     let mut page = [0; HEAD + META_BYTES];
-    if bytes < at + page.len() as u64 {
+    if bytes < offset + page.len() as u64 {
         return Ok(None);
     }
-    file.read_exact_at(&mut page, at)?;
+    file.read_exact_at(&mut page, offset)?;
+
     let body = &page[HEAD..];
     let page_bytes = u32_at(body, 8);
-    let sound = u16_at(&page, 8) & META != 0
+    let is_valid = u16_at(&page, 8) & META != 0
         && u32_at(body, 0) == MAGIC
         && u32_at(body, 4) == VERSION
         && PAGE_BYTES.contains(&page_bytes)
         && fnv1a(&body[..56]) == u64_at(body, 56);
     let meta = Meta { root: u64_at(body, 16), pages: u64_at(body, 40), transaction: u64_at(body, 48) };
-    Ok(sound.then_some((page_bytes, meta)))
+    Ok(is_valid.then_some((page_bytes, meta)))
 }
 
 struct Element<'a> {
@@ -164,7 +169,7 @@ struct Element<'a> {
 
 fn bucket(element: &Element<'_>) -> Result<Bucket, Error> {
     if element.value.len() < HEAD {
-        return Err(Error::Damaged(format!("the bucket {:?} has no head", element.key.escape_ascii())));
+        return Err(Error::Damaged(format!("the bucket {:?} has no header", element.key.escape_ascii())));
     }
     Ok(match u64_at(element.value, 0) {
         0 => Bucket::Inline(element.value[HEAD..].to_vec(), element.at + HEAD as u64),
@@ -179,27 +184,29 @@ impl Pages {
         mut visit: impl FnMut(Element<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let root = match bucket {
-            Bucket::Inline(page, at) => return leaf(page, *at, "an inline page", &mut visit),
+            Bucket::Inline(page, offset) => return leaf(page, *offset, "an inline page", &mut visit),
             Bucket::Root(root) => *root,
         };
-        let mut ahead = vec![root];
-        let mut seen = 0;
-        while let Some(number) = ahead.pop() {
+
+        let mut stack = vec![root];
+        let mut visited = 0;
+        while let Some(number) = stack.pop() {
             let page = self.read(number)?;
-            seen += page.len() as u64 / self.page_bytes;
-            if seen > self.count {
-                return Err(Error::Damaged(format!("its pages form a circle, seen at page {number}")));
+            visited += page.len() as u64 / self.page_bytes;
+            if visited > self.count {
+                return Err(Error::Damaged(format!("page cycle detected at page {number}")));
             }
+
             let name = format!("page {number}");
             match u16_at(&page, 8) & (BRANCH | LEAF) {
                 LEAF => leaf(&page, number * self.page_bytes, &name, &mut visit)?,
                 BRANCH => {
-                    let below = ahead.len();
+                    let first_child = stack.len();
                     for index in 0..usize::from(u16_at(&page, 10)) {
                         let element = element(&page, index, &name)?;
-                        ahead.push(u64_at(&page, element + 8));
+                        stack.push(u64_at(&page, element + 8));
                     }
-                    ahead[below..].reverse();
+                    stack[first_child..].reverse();
                 }
                 _ => return Err(Error::Damaged(format!("{name} is neither a branch nor a leaf"))),
             }
@@ -209,49 +216,54 @@ impl Pages {
 
     /// Reads a page with its overflow pages.
     fn read(&self, number: u64) -> Result<Vec<u8>, Error> {
-        let wrong = |what: &str| Error::Damaged(format!("page {number} {what}"));
+        let corrupt = |problem: &str| Error::Damaged(format!("page {number} {problem}"));
         if number >= self.count {
-            return Err(wrong("lies behind the end"));
+            return Err(corrupt("is beyond the end of the file"));
         }
-        let at = number * self.page_bytes;
-        let mut head = [0; HEAD];
-        self.file.read_exact_at(&mut head, at)?;
-        if u64_at(&head, 0) != number {
-            return Err(wrong("has another number on it"));
+
+        let offset = number * self.page_bytes;
+        let mut header = [0; HEAD];
+        self.file.read_exact_at(&mut header, offset)?;
+        if u64_at(&header, 0) != number {
+            return Err(corrupt("has the wrong page number in its header"));
         }
-        let whole = 1 + u64::from(u32_at(&head, 12));
-        if whole > self.count - number || whole * self.page_bytes > RUN_BYTES_MAX {
-            return Err(wrong("is longer than can be"));
+
+        let page_count = 1 + u64::from(u32_at(&header, 12));
+        if page_count > self.count - number || page_count * self.page_bytes > RUN_BYTES_MAX {
+            return Err(corrupt("has an invalid overflow count"));
         }
-        let mut page = vec![0; usize::try_from(whole * self.page_bytes).map_err(|_| wrong("is too long"))?];
-        self.file.read_exact_at(&mut page, at)?;
+        let mut page =
+            vec![0; usize::try_from(page_count * self.page_bytes).map_err(|_| corrupt("is too long"))?];
+        self.file.read_exact_at(&mut page, offset)?;
         Ok(page)
     }
 }
 
 fn leaf(
     page: &[u8],
-    at: u64,
+    offset: u64,
     name: &str,
     visit: &mut impl FnMut(Element<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     if page.len() < HEAD || u16_at(page, 8) & LEAF == 0 {
-        return Err(Error::Damaged(format!("{name} is no leaf")));
+        return Err(Error::Damaged(format!("{name} is not a leaf page")));
     }
+
     for index in 0..usize::from(u16_at(page, 10)) {
         let element = element(page, index, name)?;
-        let field = |offset| u32_at(page, element + offset) as usize;
+        let field = |field_offset| u32_at(page, element + field_offset) as usize;
         // The sum of three 32-bit lengths and an offset within a page cannot overflow 64 bits.
         let key = element + field(4);
         let value = key + field(8);
         let end = value + field(12);
         if end > page.len() {
-            return Err(Error::Damaged(format!("pair {index} of {name} ends behind it")));
+            return Err(Error::Damaged(format!("element {index} extends beyond {name}")));
         }
+
         visit(Element {
             key: &page[key..value],
             value: &page[value..end],
-            at: at + value as u64,
+            at: offset + value as u64,
             is_bucket: field(0) & IS_BUCKET as usize != 0,
         })?;
     }
@@ -260,10 +272,11 @@ fn leaf(
 
 /// Returns the offset of an element within its page.
 fn element(page: &[u8], index: usize, name: &str) -> Result<usize, Error> {
-    let at = HEAD + index * HEAD;
-    match at + HEAD <= page.len() {
-        true => Ok(at),
-        false => Err(Error::Damaged(format!("{name} has fewer elements than it says"))),
+    let offset = HEAD + index * HEAD;
+    if offset + HEAD <= page.len() {
+        Ok(offset)
+    } else {
+        Err(Error::Damaged(format!("{name} is too short for its element count")))
     }
 }
 
@@ -273,21 +286,21 @@ fn fnv1a(bytes: &[u8]) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_le_bytes(fixed(bytes, at))
+fn u16_at(bytes: &[u8], offset: usize) -> u16 {
+    u16::from_le_bytes(fixed(bytes, offset))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(fixed(bytes, at))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(fixed(bytes, offset))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(fixed(bytes, at))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(fixed(bytes, offset))
 }
 
 /// Copies `LENGTH` bytes. Callers have checked that they exist.
-fn fixed<const LENGTH: usize>(bytes: &[u8], at: usize) -> [u8; LENGTH] {
+fn fixed<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
     let mut fixed = [0; LENGTH];
-    fixed.copy_from_slice(&bytes[at..at + LENGTH]);
+    fixed.copy_from_slice(&bytes[offset..offset + LENGTH]);
     fixed
 }

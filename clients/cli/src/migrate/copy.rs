@@ -65,11 +65,11 @@ impl Comparison {
 impl Sides {
     /// Returns whether the target has no keys in the range, ignoring the server's internal ones.
     pub async fn target_is_empty(&self) -> Result<bool, Broken> {
-        let mut walk = self.target_walk();
-        while !walk.is_ready() {
-            walk.fetch().await?;
+        let mut scan = self.target_walk();
+        while !scan.is_ready() {
+            scan.fetch().await?;
         }
-        Ok(walk.held.is_empty())
+        Ok(scan.held.is_empty())
     }
 
     pub fn target_walk(&self) -> Walk {
@@ -81,11 +81,12 @@ impl Sides {
     pub async fn copy(&self, revision: i64, empty: bool) -> Result<Copied, Broken> {
         let total = self.source.count(&self.span, revision).await?;
         let bar = Keys::start(if empty { "copying" } else { "updating" }, total);
-        let mut from = self.source.walk(&self.span, revision);
-        let mut to = if empty { Walk::nothing() } else { self.target_walk() };
+        let mut source_scan = self.source.walk(&self.span, revision);
+        let mut target_scan = if empty { Walk::nothing() } else { self.target_walk() };
         let mut writer = Writer::new(self.target.clone());
         let mut copied = Copied::default();
-        while let Some(step) = self.next(&mut from, &mut to).await? {
+
+        while let Some(step) = self.next(&mut source_scan, &mut target_scan).await? {
             match step {
                 Step::OnlyRight(_) if self.keep_others => {}
                 Step::OnlyRight(pair) => writer.delete(pair.key).await?,
@@ -95,22 +96,25 @@ impl Sides {
                         writer.put(pair, lease).await?;
                     }
                 }
-                Step::Both(ours, theirs) => {
-                    copied.count(&ours);
-                    match self.leases.at_target(ours.lease) {
-                        Some(lease) if ours.value != theirs.value || lease != theirs.lease => {
-                            writer.put(ours, lease).await?;
+                Step::Both(source_pair, target_pair) => {
+                    copied.count(&source_pair);
+                    match self.leases.at_target(source_pair.lease) {
+                        Some(lease)
+                            if source_pair.value != target_pair.value || lease != target_pair.lease =>
+                        {
+                            writer.put(source_pair, lease).await?;
                         }
                         Some(_) => {}
-                        None => writer.delete(ours.key).await?,
+                        None => writer.delete(source_pair.key).await?,
                     }
                 }
             }
             bar.at(copied.keys, total);
         }
+
         writer.flush().await?;
         copied.written = writer.written;
-        copied.reserved = from.reserved;
+        copied.reserved = source_scan.reserved;
         Ok(copied)
     }
 
@@ -118,25 +122,27 @@ impl Sides {
     pub async fn compare(&self, revision: i64) -> Result<Comparison, Broken> {
         let total = self.source.count(&self.span, revision).await?;
         let bar = Keys::start("comparing", total);
-        let mut from = self.source.walk(&self.span, revision);
-        let mut to = self.target_walk();
+        let mut source_scan = self.source.walk(&self.span, revision);
+        let mut target_scan = self.target_walk();
+
         let mut source = Sum::default();
         let mut target = Sum::default();
         let mut missing = 0;
         let mut different = 0;
-        let mut others = 0;
-        let mut ended = 0;
+        let mut extra = 0;
+        let mut expired = 0;
         let mut first = None;
-        while let Some(step) = self.next(&mut from, &mut to).await? {
-            let differs = match step {
+
+        while let Some(step) = self.next(&mut source_scan, &mut target_scan).await? {
+            let differing_key = match step {
                 Step::OnlyRight(_) if self.keep_others => None,
                 Step::OnlyRight(pair) => {
                     target.add(&pair);
-                    others += 1;
+                    extra += 1;
                     Some(pair.key)
                 }
                 Step::OnlyLeft(pair) if self.has_ended(&pair).await? => {
-                    ended += 1;
+                    expired += 1;
                     None
                 }
                 Step::OnlyLeft(pair) => {
@@ -144,35 +150,39 @@ impl Sides {
                     missing += 1;
                     Some(pair.key)
                 }
-                Step::Both(ours, theirs) => {
-                    source.add(&ours);
-                    target.add(&theirs);
-                    let same = ours.value == theirs.value
-                        && self.leases.at_target(ours.lease).is_none_or(|lease| lease == theirs.lease);
+                Step::Both(source_pair, target_pair) => {
+                    source.add(&source_pair);
+                    target.add(&target_pair);
+                    let same = source_pair.value == target_pair.value
+                        && self
+                            .leases
+                            .at_target(source_pair.lease)
+                            .is_none_or(|lease| lease == target_pair.lease);
                     different += u64::from(!same);
-                    (!same).then_some(ours.key)
+                    (!same).then_some(source_pair.key)
                 }
             };
             if first.is_none() {
-                first = differs.map(|key| key.escape_ascii().to_string());
+                first = differing_key.map(|key| key.escape_ascii().to_string());
             }
             bar.at(source.keys, total);
         }
+
         let source = source.digested();
         let target = target.digested();
-        Ok(Comparison { source, target, missing, different, others, ended, first })
+        Ok(Comparison { source, target, missing, different, others: extra, ended: expired, first })
     }
 
     /// Returns the next key of both sides. Its lease has been copied before.
-    async fn next(&self, from: &mut Walk, to: &mut Walk) -> Result<Option<Step>, Broken> {
-        while !from.is_ready() {
-            from.fetch().await?;
-            self.leases.learn(from.held.iter().map(|pair| pair.lease)).await?;
+    async fn next(&self, source_scan: &mut Walk, target_scan: &mut Walk) -> Result<Option<Step>, Broken> {
+        while !source_scan.is_ready() {
+            source_scan.fetch().await?;
+            self.leases.learn(source_scan.held.iter().map(|pair| pair.lease)).await?;
         }
-        while !to.is_ready() {
-            to.fetch().await?;
+        while !target_scan.is_ready() {
+            target_scan.fetch().await?;
         }
-        Ok(step(from, to))
+        Ok(step(source_scan, target_scan))
     }
 
     /// Returns whether a key is missing at the target because its lease has ended.
@@ -182,6 +192,7 @@ impl Sides {
             None => return Ok(true),
             Some(id) => id,
         };
+
         let leases = self.target.leases();
         Ok(patiently(|| async { leases.time_to_live(id).await }).await?.is_none())
     }

@@ -1,5 +1,5 @@
-//! Reads an etcd snapshot file: the newest value of each existing key, the leases, and users with their roles. It
-//! interprets etcd's data; `bolt` reads the file format.
+//! Reads an etcd snapshot file: the newest value of each existing key, the leases, and users with
+//! their roles. It interprets etcd's data; `bolt` reads the file format.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -67,18 +67,19 @@ impl EtcdFile {
     pub fn open(path: &Path) -> Result<EtcdFile, Failure> {
         if begins_with(path, 0, tenure_disk::backup::MAGIC) {
             return Err(Failure::damaged(format!(
-                "{0} is a backup of Tenure, not of an etcd; make a data directory from it with `tenure snapshot restore {0}`",
+                "{0} is a Tenure backup, not an etcd snapshot; restore it with `tenure snapshot restore {0}`",
                 path.display()
             )));
         }
         if path.is_dir() {
             return Err(Failure::failed(format!(
-                "{0} is a directory; name the file in it: {0}/member/snap/db in an etcd's data directory, while it is stopped",
+                "{0} is a directory; stop etcd and pass the database file {0}/member/snap/db",
                 path.display()
             )));
         }
+
         EtcdFile::read(path).map_err(|error| {
-            let text = format!("the etcd snapshot {} is of no use: {error}", path.display());
+            let text = format!("cannot use the etcd snapshot {}: {error}", path.display());
             match error {
                 Error::Io(_) => Failure::failed(text),
                 Error::Foreign | Error::Damaged(_) => Failure::damaged(text),
@@ -89,19 +90,21 @@ impl EtcdFile {
     fn read(path: &Path) -> Result<EtcdFile, Error> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
-        let was_summed = bytes % PAGE_BYTES_LEAST == CHECKSUM_BYTES;
-        let data = if was_summed { bytes - CHECKSUM_BYTES } else { bytes };
-        if was_summed {
-            verify(&file, data)?;
+        let has_checksum = bytes % PAGE_BYTES_LEAST == CHECKSUM_BYTES;
+        let data_bytes = if has_checksum { bytes - CHECKSUM_BYTES } else { bytes };
+        if has_checksum {
+            verify(&file, data_bytes)?;
         }
-        let bolt = Bolt::open(file, data)?;
+
+        let bolt = Bolt::open(file, data_bytes)?;
         if !bolt.has("key") {
-            return Err(Error::Damaged("it has no bucket of keys, so it is not etcd's".into()));
+            return Err(Error::Damaged("not an etcd database: the key bucket is missing".into()));
         }
+
         let (keys, revision) = keys(&bolt)?;
         let leases = leases(&bolt, &keys)?;
         let accounts = accounts(&bolt)?;
-        Ok(EtcdFile { bolt, keys, leases, revision, was_summed, accounts })
+        Ok(EtcdFile { bolt, keys, leases, revision, was_summed: has_checksum, accounts })
     }
 
     pub fn count(&self, start: &[u8], end: &[u8]) -> u64 {
@@ -112,13 +115,14 @@ impl EtcdFile {
     /// there are none left.
     pub fn page(&self, start: &[u8], end: &[u8], bytes: usize) -> Result<Vec<KeyValue>, Failure> {
         let mut pairs = Vec::new();
-        let mut room = bytes;
-        for (key, place) in self.range(start, end) {
-            let read = self.bolt.read(place.at, place.length).and_then(|record| pair(&record));
+        let mut budget = bytes;
+        for (key, location) in self.range(start, end) {
+            let read = self.bolt.read(location.at, location.length).and_then(|record| pair(&record));
             let name = key.escape_ascii();
-            pairs.push(read.map_err(|error| Failure::damaged(format!("the value of {name}: {error}")))?);
-            room = room.saturating_sub(place.length);
-            if room == 0 {
+            pairs.push(read.map_err(|error| Failure::damaged(format!("cannot read key {name}: {error}")))?);
+
+            budget = budget.saturating_sub(location.length);
+            if budget == 0 {
                 break;
             }
         }
@@ -143,34 +147,37 @@ impl EtcdFile {
     }
 }
 
-fn begins_with(path: &Path, at: u64, expected: &[u8]) -> bool {
+fn begins_with(path: &Path, offset: u64, expected: &[u8]) -> bool {
     let mut found = vec![0; expected.len()];
     path.is_file()
-        && File::open(path).is_ok_and(|file| file.read_exact_at(&mut found, at).is_ok())
+        && File::open(path).is_ok_and(|file| file.read_exact_at(&mut found, offset).is_ok())
         && found == expected
 }
 
-/// Checks that the file ends with the SHA-256 of its first `data` bytes.
-fn verify(file: &File, data: u64) -> Result<(), Error> {
-    let bar = progress::Bytes::start("verifying", data);
+/// Checks that the file ends with the SHA-256 of its first `data_bytes` bytes.
+fn verify(file: &File, data_bytes: u64) -> Result<(), Error> {
+    let bar = progress::Bytes::start("verifying", data_bytes);
     let mut input = bar.follow(BufReader::with_capacity(1 << 20, file));
-    let mut sum = Sha256::new();
-    let mut piece = vec![0; 1 << 20];
-    let mut left = data;
-    while left > 0 {
-        let most = piece.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        let count = input.read(&mut piece[..most])?;
+    let mut hasher = Sha256::new();
+    let mut chunk = vec![0; 1 << 20];
+
+    let mut remaining = data_bytes;
+    while remaining > 0 {
+        let limit = chunk.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+        let count = input.read(&mut chunk[..limit])?;
         if count == 0 {
-            return Err(Error::Damaged("it was cut short while it was read".into()));
+            return Err(Error::Damaged("truncated during the read".into()));
         }
-        sum.update(&piece[..count]);
-        left -= count as u64;
+        hasher.update(&chunk[..count]);
+        remaining -= count as u64;
     }
-    let mut said = [0; CHECKSUM_BYTES as usize];
-    input.read_exact(&mut said)?;
-    match sum.finalize()[..] == said {
-        true => Ok(()),
-        false => Err(Error::Damaged("its SHA-256 is not the one that it ends with".into())),
+
+    let mut stored_checksum = [0; CHECKSUM_BYTES as usize];
+    input.read_exact(&mut stored_checksum)?;
+    if hasher.finalize()[..] == stored_checksum {
+        Ok(())
+    } else {
+        Err(Error::Damaged("SHA-256 checksum mismatch".into()))
     }
 }
 
@@ -181,17 +188,18 @@ fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, Place>, i64), Error> {
     bolt.each("key", |record| {
         let deleted = record.key.len() == REVISION_BYTES + 1 && record.key[REVISION_BYTES] == TOMBSTONE;
         if record.key.len() != REVISION_BYTES && !deleted {
-            return Err(Error::Damaged(format!("{} is no revision", record.key.escape_ascii())));
+            return Err(Error::Damaged(format!("invalid revision {}", record.key.escape_ascii())));
         }
+
         // Records are sorted by revision, so later ones overwrite earlier ones.
-        let revision = record.key[..8].iter().fold(0, |sum, byte| sum << 8 | i64::from(*byte));
+        let revision = record.key[..8].iter().fold(0, |value, byte| value << 8 | i64::from(*byte));
         newest = newest.max(revision);
         let pair = pair(record.value)?;
         if deleted {
             keys.remove(&pair.key[..]);
         } else {
-            let place = Place { at: record.at, length: record.value.len(), lease: pair.lease };
-            keys.insert(pair.key.to_vec(), place);
+            let location = Place { at: record.at, length: record.value.len(), lease: pair.lease };
+            keys.insert(pair.key.to_vec(), location);
         }
         Ok(())
     })?;
@@ -202,14 +210,15 @@ fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, Place>) -> Result<BTreeMap<i64, 
     let mut leases = BTreeMap::new();
     bolt.each("lease", |record| {
         let lease = Lease::decode(record.value)
-            .map_err(|error| Error::Damaged(format!("a lease cannot be read: {error}")))?;
+            .map_err(|error| Error::Damaged(format!("cannot decode a lease: {error}")))?;
         // Set only by etcd servers that checkpoint the remaining time of long leases.
         let remaining_s = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
         leases.insert(lease.id, LeaseLeft { remaining_s, granted_s: lease.ttl, keys: Vec::new() });
         Ok(())
     })?;
-    for (key, place) in keys {
-        if let Some(lease) = leases.get_mut(&place.lease) {
+
+    for (key, location) in keys {
+        if let Some(lease) = leases.get_mut(&location.lease) {
             lease.keys.push(key.clone().into());
         }
     }
@@ -217,8 +226,9 @@ fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, Place>) -> Result<BTreeMap<i64, 
 }
 
 fn accounts(bolt: &Bolt) -> Result<Accounts, Error> {
-    let damaged = |error| Error::Damaged(format!("a user or role cannot be read: {error}"));
+    let damaged = |error| Error::Damaged(format!("cannot decode a user or role: {error}"));
     let mut accounts = Accounts::default();
+
     bolt.each("auth", |record| {
         accounts.are_needed |= record.key == b"authEnabled" && record.value == [1];
         Ok(())
@@ -235,5 +245,5 @@ fn accounts(bolt: &Bolt) -> Result<Accounts, Error> {
 }
 
 fn pair(record: &[u8]) -> Result<KeyValue, Error> {
-    KeyValue::decode(record).map_err(|error| Error::Damaged(format!("a record cannot be read: {error}")))
+    KeyValue::decode(record).map_err(|error| Error::Damaged(format!("cannot decode a record: {error}")))
 }

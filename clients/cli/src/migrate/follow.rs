@@ -1,4 +1,4 @@
-//! Copies the source's changes after the initial copy, until the cut-over.
+//! Copies the source's changes after the initial copy, until the cutover.
 
 use std::time::Duration;
 
@@ -24,63 +24,68 @@ const SILENCE: Duration = Duration::from_secs(1);
 
 /// The reason why following ended.
 pub enum Followed {
-    /// Everything is written up to this revision, which was the source's newest at the cut-over.
+    /// Everything is written up to this revision, which was the source's newest at the cutover.
     Until(i64),
     /// The source compacted revisions that had not been copied yet.
     Compacted,
 }
 
 impl Sides {
-    /// Writes the changes after `revision` to the target. If `at_once` is set, it stops once it has
-    /// written everything up to the revision that was newest at the start. Otherwise it continues
-    /// until a signal asks for the cut-over.
+    /// Writes the changes after `revision` to the target. If `until_caught_up` is set, it stops
+    /// once it has written everything up to the revision that was newest at the start. Otherwise it
+    /// continues until a signal asks for the cutover.
     pub async fn follow(
         &self,
         revision: i64,
-        at_once: bool,
+        until_caught_up: bool,
         signals: &mut Signals,
     ) -> Result<Followed, Failure> {
         let Source::Live(client) = &self.source else { return Ok(Followed::Until(revision)) };
         let mut watch = client.watch(&self.span.start).to(&self.span.end).from(revision + 1).await?;
         let mut writer = Writer::new(self.target.clone());
         let status = Status::start("following");
-        let mut goal = if at_once { Some(latest(client).await?) } else { None };
+        let mut cutover_revision = if until_caught_up { Some(latest(client).await?) } else { None };
         let mut reached = revision;
+
         loop {
-            if let Some(goal) = goal
-                && reached >= goal
+            if let Some(cutover_revision) = cutover_revision
+                && reached >= cutover_revision
             {
-                return Ok(Followed::Until(goal));
+                return Ok(Followed::Until(cutover_revision));
             }
+
             let change = tokio::select! {
                 biased;
                 signal = signals.next() => {
-                    if goal.is_some() {
+                    if cutover_revision.is_some() {
                         return Err(stopped(signals::name(signal)));
                     }
                     warn(&format!("received {}: cutting over", signals::name(signal)));
-                    goal = Some(latest(client).await?);
+                    cutover_revision = Some(latest(client).await?);
                     continue;
                 }
                 change = watch.next() => change,
-                () = tokio::time::sleep(SILENCE), if goal.is_some() => {
-                    return Ok(Followed::Until(goal.unwrap_or(reached)));
+                () = tokio::time::sleep(SILENCE), if cutover_revision.is_some() => {
+                    return Ok(Followed::Until(cutover_revision.unwrap_or(reached)));
                 }
             };
-            let told = match change {
-                Ok(change) => self.take(change, &mut watch, &mut writer, goal).await,
+
+            let result = match change {
+                Ok(change) => self.take(change, &mut watch, &mut writer, cutover_revision).await,
                 Err(error) => Err(error.into()),
             };
-            match told {
+            match result {
                 Ok(revision) => reached = revision,
                 Err(Broken::Compacted) => return Ok(Followed::Compacted),
                 Err(Broken::Failed(failure)) => return Err(failure),
             }
+
             let puts = writer.written.puts;
             let deletes = writer.written.deletes;
             let leases = self.leases.count();
             status.say(&format!(
-                "revision {reached}, written since the copy: {puts}, removed: {deletes}, leases: {leases}; Ctrl-C cuts over"
+                "revision {reached}, written since the copy: {puts}, removed: {deletes}, leases: \
+                 {leases}; Ctrl-C cuts over"
             ));
         }
     }
@@ -92,19 +97,20 @@ impl Sides {
         mut change: Change,
         watch: &mut Watch,
         writer: &mut Writer,
-        goal: Option<i64>,
+        cutover_revision: Option<i64>,
     ) -> Result<i64, Broken> {
-        let mut gathered = 0;
+        let mut batch_size = 0;
         let reached = loop {
             let revision = change.revision;
-            if let Some(goal) = goal
-                && revision > goal
+            if let Some(cutover_revision) = cutover_revision
+                && revision > cutover_revision
             {
-                break goal;
+                break cutover_revision;
             }
-            gathered += change.events.len();
+
+            batch_size += change.events.len();
             self.write(writer, change.events).await?;
-            if gathered >= GATHER_CHANGES {
+            if batch_size >= GATHER_CHANGES {
                 break revision;
             }
             match tokio::time::timeout(GATHER, watch.next()).await {
@@ -112,6 +118,7 @@ impl Sides {
                 Err(_) => break revision,
             }
         };
+
         writer.flush().await?;
         Ok(reached)
     }
@@ -120,6 +127,7 @@ impl Sides {
         let lease = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.lease);
         self.leases.learn(events.iter().map(lease)).await?;
         writer.begin_together(events.len()).await?;
+
         for event in events {
             let put = event.r#type() == EventType::Put;
             let pair = event.kv.unwrap_or_default();
@@ -138,7 +146,5 @@ impl Sides {
 }
 
 pub fn stopped(signal: &str) -> Failure {
-    Failure::failed(format!(
-        "stopped by {signal} on the way: what is written stays, and the same with --again brings the rest"
-    ))
+    Failure::failed(format!("interrupted by {signal}; the copied data is kept, rerun with --again to finish"))
 }

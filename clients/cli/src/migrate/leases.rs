@@ -46,8 +46,8 @@ struct Copied {
 impl Copied {
     /// Schedules the next check early enough to renew the lease.
     fn new(id: i64, ttl: Duration, renewed: Instant) -> Copied {
-        let left = ttl.saturating_sub(renewed.elapsed());
-        let due = Instant::now() + (ttl / 4).min(left / 2).clamp(LOOK, LONGEST_LOOK);
+        let remaining = ttl.saturating_sub(renewed.elapsed());
+        let due = Instant::now() + (ttl / 4).min(remaining / 2).clamp(LOOK, LONGEST_LOOK);
         Copied { id, ttl, renewed, due }
     }
 }
@@ -74,31 +74,32 @@ impl Drop for Leases {
 impl Leases {
     pub fn new(source: Source, target: Client) -> Leases {
         let shared = Shared { source, target, known: Arc::default() };
-        let keeper = tokio::spawn(shared.clone().keep());
-        Leases { shared, keeper }
+        let renewal_task = tokio::spawn(shared.clone().keep());
+        Leases { shared, keeper: renewal_task }
     }
 
     /// Copies the leases that are not known yet. ID 0 means no lease and is ignored.
     pub async fn learn(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Failure> {
-        let mut new: Vec<i64> = {
+        let mut new_ids: Vec<i64> = {
             let known = self.shared.lock();
             ids.into_iter().filter(|id| *id != 0 && !known.contains_key(id)).collect()
         };
-        new.sort_unstable();
-        new.dedup();
-        for some in new.chunks(AT_ONCE) {
-            let mut under_way: JoinSet<Result<(), Error>> = JoinSet::new();
-            for id in some {
+        new_ids.sort_unstable();
+        new_ids.dedup();
+
+        for batch in new_ids.chunks(AT_ONCE) {
+            let mut tasks: JoinSet<Result<(), Error>> = JoinSet::new();
+            for id in batch {
                 let shared = self.shared.clone();
                 let id = *id;
-                under_way.spawn(async move {
+                tasks.spawn(async move {
                     let known = shared.copy(id).await?;
                     shared.lock().insert(id, known);
                     Ok(())
                 });
             }
-            while let Some(done) = under_way.join_next().await {
-                done.map_err(|error| Failure::failed(format!("a task ended: {error}")))??;
+            while let Some(result) = tasks.join_next().await {
+                result.map_err(|error| Failure::failed(format!("a lease copy task failed: {error}")))??;
             }
         }
         Ok(())
@@ -133,18 +134,19 @@ impl Leases {
     /// Revokes the target's leases that have ended at the source and have no keys. No client uses
     /// their remaining time.
     pub async fn end_the_ended(&self) -> Result<(), Failure> {
-        let ended: Vec<i64> = {
+        let expired: Vec<i64> = {
             let known = self.shared.lock();
-            let ended = known.values().filter_map(|known| match known {
-                Known::Ended(at_target) => *at_target,
+            let expired = known.values().filter_map(|known| match known {
+                Known::Ended(target_id) => *target_id,
                 Known::Copied(_) => None,
             });
-            ended.collect()
+            expired.collect()
         };
+
         let leases = self.shared.target.leases();
-        for id in ended {
-            let left = patiently(|| async { leases.time_to_live(id).await }).await?;
-            if left.is_some_and(|left| left.keys.is_empty()) {
+        for id in expired {
+            let lease = patiently(|| async { leases.time_to_live(id).await }).await?;
+            if lease.is_some_and(|lease| lease.keys.is_empty()) {
                 patiently(|| async { leases.revoke(id).await }).await?;
             }
         }
@@ -165,7 +167,7 @@ impl Shared {
     }
 
     async fn copy(&self, id: i64) -> Result<Known, Error> {
-        let Some(left) = self.at_source(id).await? else {
+        let Some(source_lease) = self.at_source(id).await? else {
             return Ok(match &self.source {
                 Source::Live(_) => Known::Ended(None),
                 // The file has the key but no longer its lease. An etcd started from this file
@@ -173,31 +175,36 @@ impl Shared {
                 Source::File(_) => Known::Copied(Copied::new(0, FOR_EVER, Instant::now())),
             });
         };
-        let renews = left.remaining_s.saturating_mul(2) > left.granted_s;
-        let ttl_s = if renews { left.granted_s } else { left.remaining_s }.max(1);
+
+        let is_being_renewed = source_lease.remaining_s.saturating_mul(2) > source_lease.granted_s;
+        let ttl_s = if is_being_renewed { source_lease.granted_s } else { source_lease.remaining_s }.max(1);
+
         let renewed = Instant::now();
         let leases = self.target.leases();
         let grant = || async { leases.grant_as(id, ttl_s).await };
-        let (at_target, ttl_s) = match patiently(grant).await? {
+        let (target_id, ttl_s) = match patiently(grant).await? {
             Some(ttl_s) => (id, ttl_s),
-            None => self.among_others(id, ttl_s, &left).await?,
+            None => self.among_others(id, ttl_s, &source_lease).await?,
         };
-        Ok(Known::Copied(Copied::new(at_target, seconds(ttl_s), renewed)))
+        Ok(Known::Copied(Copied::new(target_id, seconds(ttl_s), renewed)))
     }
 
     /// Resolves a lease ID that the target already uses. If that lease has no keys other than the
     /// source lease's, an earlier run created it, and it is reused. Otherwise a new ID is granted.
-    async fn among_others(&self, id: i64, ttl_s: i64, left: &LeaseLeft) -> Result<(i64, i64), Error> {
+    async fn among_others(&self, id: i64, ttl_s: i64, source_lease: &LeaseLeft) -> Result<(i64, i64), Error> {
         let leases = self.target.leases();
-        if let Some(there) = patiently(|| async { leases.time_to_live(id).await }).await?
-            && there.keys.iter().all(|key| left.keys.contains(key))
+        if let Some(existing) = patiently(|| async { leases.time_to_live(id).await }).await?
+            && existing.keys.iter().all(|key| source_lease.keys.contains(key))
             && let Some(ttl_s) = patiently(|| async { leases.keep_alive(id).await }).await?
         {
             return Ok((id, ttl_s));
         }
-        let (other, ttl_s) = patiently(|| async { leases.grant(ttl_s).await }).await?;
-        warn(&format!("the target has a lease {id:x} of its own: the source's is {other:x} there"));
-        Ok((other, ttl_s))
+
+        let (new_id, ttl_s) = patiently(|| async { leases.grant(ttl_s).await }).await?;
+        warn(&format!(
+            "lease ID {id:x} is already in use at the target; the source's lease gets ID {new_id:x}"
+        ));
+        Ok((new_id, ttl_s))
     }
 
     /// Renews leases that have less time left at the target than at the source.
@@ -212,16 +219,17 @@ impl Shared {
                 });
                 copied.filter(|(_, copied)| copied.id != 0 && copied.due <= Instant::now()).collect()
             };
-            for some in due.chunks(AT_ONCE) {
-                let mut under_way = JoinSet::new();
-                for (id, copied) in some {
+
+            for batch in due.chunks(AT_ONCE) {
+                let mut tasks = JoinSet::new();
+                for (id, copied) in batch {
                     let shared = self.clone();
                     let id = *id;
                     let copied = *copied;
-                    under_way.spawn(async move { shared.renew(id, copied).await });
+                    tasks.spawn(async move { shared.renew(id, copied).await });
                 }
                 // Leases whose check failed stay due.
-                while under_way.join_next().await.is_some() {}
+                while tasks.join_next().await.is_some() {}
             }
         }
     }
@@ -231,9 +239,9 @@ impl Shared {
     }
 
     async fn renew(&self, id: i64, copied: Copied) {
-        let left = match &self.source {
+        let remaining = match &self.source {
             Source::Live(client) => match client.leases().time_to_live(id).await {
-                Ok(Some(left)) => seconds(left.remaining_s),
+                Ok(Some(remaining)) => seconds(remaining.remaining_s),
                 Ok(None) => {
                     // The source's watch reports the deletion of its keys.
                     self.lock().insert(id, Known::Ended(Some(copied.id)));
@@ -245,10 +253,12 @@ impl Shared {
             // copied.
             Source::File(_) => FOR_EVER,
         };
-        if copied.ttl.saturating_sub(copied.renewed.elapsed()) >= left {
+
+        if copied.ttl.saturating_sub(copied.renewed.elapsed()) >= remaining {
             self.note(id, Copied::new(copied.id, copied.ttl, copied.renewed));
             return;
         }
+
         let renewed = Instant::now();
         match self.target.leases().keep_alive(copied.id).await {
             Ok(Some(ttl_s)) => {

@@ -1,4 +1,5 @@
-//! Keeps the target's revisions above the source's, because applications use them as fencing tokens.
+//! Keeps the target's revisions above the source's, because applications use them as fencing
+//! tokens.
 
 use std::future::IntoFuture;
 
@@ -26,38 +27,39 @@ pub struct Revisions {
 impl Revisions {
     /// `replaces_all` says that no key of the target outlasts the migration. Otherwise its history
     /// belongs to other applications too, and is kept.
-    pub async fn new(sides: &Sides, replaces_all: bool) -> Result<Revisions, Failure> {
-        let compact = replaces_all || target_revision(sides).await? == UNUSED;
+    pub async fn new(migration: &Sides, replaces_all: bool) -> Result<Revisions, Failure> {
+        let compact = replaces_all || target_revision(migration).await? == UNUSED;
         Ok(Revisions { compact, raised_to: 0, warned_at: 0 })
     }
 
     /// Raises the target above the source, unless an earlier call still suffices. A target that
     /// refuses does not prevent the migration: it may be etcd, or the user may not be root.
-    pub async fn raise(&mut self, sides: &Sides) -> Result<(), Failure> {
-        let above = sides.source.revision().await?.max(UNUSED);
-        if above.saturating_add(1) < self.raised_to {
+    pub async fn raise(&mut self, migration: &Sides) -> Result<(), Failure> {
+        let source_revision = migration.source.revision().await?.max(UNUSED);
+        if source_revision.saturating_add(1) < self.raised_to {
             return Ok(());
         }
 
-        let operate = sides.target.operate();
-        let request = RaiseRevisionRequest { above, compact: self.compact };
-        match patiently(|| operate.raise_revision(request)).await {
+        let admin = migration.target.operate();
+        let request = RaiseRevisionRequest { above: source_revision, compact: self.compact };
+        match patiently(|| admin.raise_revision(request)).await {
             Ok(response) => {
                 self.raised_to = response.header.unwrap_or_default().revision;
-                let history = match self.compact {
-                    true => "compacted its history",
-                    false => "kept its history; do not resume watches from revisions of the source",
+                let history = if self.compact {
+                    "compacted its history"
+                } else {
+                    "kept its history; do not resume watches from revisions of the source"
                 };
                 warn(&format!("raised the target to revision {} and {history}", self.raised_to));
             }
             Err(Error::Refused { text, .. }) => {
-                let revision = target_revision(sides).await?;
-                if revision < above && self.warned_at != above {
-                    self.warned_at = above;
+                let revision = target_revision(migration).await?;
+                if revision < source_revision && self.warned_at != source_revision {
+                    self.warned_at = source_revision;
                     warn(&format!(
-                        "fencing tokens may go backwards: the source is at revision {above}, the target at \
+                        "fencing tokens may go backwards: the source is at revision {source_revision}, the target at \
                          {revision} and cannot be raised ({text}). For Tenure, upgrade all members and migrate \
-                         as root; otherwise restore a snapshot of the target with --bump-revision={above}"
+                         as root; otherwise restore a snapshot of the target with --bump-revision={source_revision}"
                     ));
                 }
             }
@@ -68,7 +70,7 @@ impl Revisions {
 }
 
 /// Reads within the copied range, which a user limited to a prefix may do.
-async fn target_revision(sides: &Sides) -> Result<i64, Error> {
-    let kv = sides.target.kv();
-    Ok(patiently(|| kv.get(&sides.span.start).count_only().into_future()).await?.revision)
+async fn target_revision(migration: &Sides) -> Result<i64, Error> {
+    let kv = migration.target.kv();
+    Ok(patiently(|| kv.get(&migration.span.start).count_only().into_future()).await?.revision)
 }

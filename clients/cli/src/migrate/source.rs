@@ -55,25 +55,25 @@ impl Source {
     }
 
     /// Returns the number of keys at `revision`. 0 stands for the current revision.
-    pub async fn count(&self, span: &Span, revision: i64) -> Result<u64, Error> {
+    pub async fn count(&self, range: &Span, revision: i64) -> Result<u64, Error> {
         match self {
             Source::Live(client) => {
-                let ask = || {
-                    client.kv().get(&span.start).to(&span.end).revision(revision).count_only().into_future()
+                let request = || {
+                    client.kv().get(&range.start).to(&range.end).revision(revision).count_only().into_future()
                 };
-                let found = patiently(ask).await?;
-                Ok(u64::try_from(found.count).unwrap_or_default())
+                let response = patiently(request).await?;
+                Ok(u64::try_from(response.count).unwrap_or_default())
             }
-            Source::File(file) => Ok(file.count(&span.start, &span.end)),
+            Source::File(file) => Ok(file.count(&range.start, &range.end)),
         }
     }
 
-    /// Returns a walk over the keys at `revision`. With 0, each page shows the state at the time of
+    /// Returns a scan over the keys at `revision`. With 0, each page shows the state at the time of
     /// its request.
-    pub fn walk(&self, span: &Span, revision: i64) -> Walk {
+    pub fn walk(&self, range: &Span, revision: i64) -> Walk {
         Walk {
             source: Some(self.clone()),
-            span: span.clone(),
+            span: range.clone(),
             revision,
             limit: PAGE_KEYS_FIRST,
             held: VecDeque::new(),
@@ -82,7 +82,7 @@ impl Source {
     }
 }
 
-/// The reason why a walk ended early.
+/// The reason why a scan ended early.
 #[derive(Debug)]
 pub enum Broken {
     /// The revision was compacted. The caller must restart at a newer one.
@@ -118,10 +118,10 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Returns a walk without keys.
+    /// Returns a scan without keys.
     pub fn nothing() -> Walk {
-        let span = Span { start: Vec::new(), end: Vec::new() };
-        Walk { source: None, span, revision: 0, limit: 0, held: VecDeque::new(), reserved: 0 }
+        let range = Span { start: Vec::new(), end: Vec::new() };
+        Walk { source: None, span: range, revision: 0, limit: 0, held: VecDeque::new(), reserved: 0 }
     }
 
     /// Returns whether a key is buffered, or no more keys can be fetched.
@@ -140,20 +140,25 @@ impl Walk {
                 (pairs, more)
             }
         };
+
+        // Scale the next page to the target size, growing by a factor of at most four.
         let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        let fitting =
+        let scaled_limit =
             self.limit.saturating_mul(PAGE_BYTES as i64) / i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
-        self.limit = fitting.clamp(1, (self.limit * 4).min(PAGE_KEYS_MAX));
+        self.limit = scaled_limit.clamp(1, (self.limit * 4).min(PAGE_KEYS_MAX));
+
         if let Some(last) = pairs.last() {
             self.span.start = [&last.key[..], &[0]].concat();
         }
         if !more {
             self.source = None;
         }
+
         for pair in pairs {
-            match pair.key.starts_with(RESERVED) {
-                true => self.reserved += 1,
-                false => self.held.push_back(pair),
+            if pair.key.starts_with(RESERVED) {
+                self.reserved += 1;
+            } else {
+                self.held.push_back(pair);
             }
         }
         Ok(())
@@ -162,32 +167,35 @@ impl Walk {
     async fn ask(&self, client: &Client) -> Result<(Vec<KeyValue>, bool), Error> {
         let get = client.kv().get(&self.span.start).to(&self.span.end);
         let get = get.revision(self.revision).limit(self.limit);
-        let found = patiently(|| get.clone().into_future()).await?;
-        Ok((found.pairs, found.more))
+        let response = patiently(|| get.clone().into_future()).await?;
+        Ok((response.pairs, response.more))
     }
 }
 
-/// The next key of two merged walks.
+/// The next key of two merged scans.
 pub enum Step {
     OnlyLeft(KeyValue),
     OnlyRight(KeyValue),
     Both(KeyValue, KeyValue),
 }
 
-/// Returns the next key of two walks, or `None` if both have ended. Both must be ready.
+/// Returns the next key of two scans, or `None` if both have ended. Both must be ready.
 pub fn step(left: &mut Walk, right: &mut Walk) -> Option<Step> {
     let order = match (left.held.front(), right.held.front()) {
         (None, None) => return None,
         (Some(_), None) => Ordering::Less,
         (None, Some(_)) => Ordering::Greater,
-        (Some(one), Some(other)) => one.key.cmp(&other.key),
+        (Some(left_pair), Some(right_pair)) => left_pair.key.cmp(&right_pair.key),
     };
+
     match order {
         Ordering::Less => left.held.pop_front().map(Step::OnlyLeft),
         Ordering::Greater => right.held.pop_front().map(Step::OnlyRight),
-        Ordering::Equal => {
-            left.held.pop_front().zip(right.held.pop_front()).map(|(one, other)| Step::Both(one, other))
-        }
+        Ordering::Equal => left
+            .held
+            .pop_front()
+            .zip(right.held.pop_front())
+            .map(|(left_pair, right_pair)| Step::Both(left_pair, right_pair)),
     }
 }
 
@@ -198,19 +206,20 @@ pub async fn latest(client: &Client) -> Result<i64, Error> {
 
 /// Retries a request while no member answers, for at most `PATIENCE`, so that operators can restart
 /// a member. The request must be safe to repeat.
-pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -> A) -> Result<T, Error> {
-    let began = Instant::now();
-    let mut said = false;
+pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(request: impl Fn() -> A) -> Result<T, Error> {
+    let started = Instant::now();
+    let mut warned = false;
+
     loop {
-        match ask().await {
-            Err(Error::Unavailable(text) | Error::Unknown(text)) if began.elapsed() < PATIENCE => {
-                if !said {
-                    warn(&format!("{text}; trying on for {} s", PATIENCE.as_secs()));
-                    said = true;
+        match request().await {
+            Err(Error::Unavailable(text) | Error::Unknown(text)) if started.elapsed() < PATIENCE => {
+                if !warned {
+                    warn(&format!("{text}; retrying for up to {} s", PATIENCE.as_secs()));
+                    warned = true;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            done => return done,
+            result => return result,
         }
     }
 }

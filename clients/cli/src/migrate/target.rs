@@ -72,10 +72,12 @@ impl Writer {
             Change::Put { key, value, .. } => (key.clone(), key.len() + value.len()),
             Change::Delete(key) => (key.clone(), key.len()),
         };
+
         let full = self.batch.len() >= self.batch_max || self.bytes + bytes > BATCH_BYTES_MAX;
         if full || self.keys.contains(&key) {
             self.flush().await?;
         }
+
         self.keys.insert(key);
         self.bytes += bytes;
         self.batch.push(change);
@@ -86,6 +88,7 @@ impl Writer {
         self.keys.clear();
         self.bytes = 0;
         let batch = std::mem::take(&mut self.batch);
+
         if let Err(error) = self.send(&batch).await {
             if batch.len() == 1 {
                 return Err(refused(&batch[0], error));
@@ -93,6 +96,7 @@ impl Writer {
             if is_too_many(&error) {
                 self.batch_max = (batch.len() / 2).max(1);
             }
+
             // Sending the changes one by one identifies the rejected one and writes the others.
             for change in batch {
                 match self.send(std::slice::from_ref(&change)).await {
@@ -129,6 +133,7 @@ impl Writer {
                 patiently(|| txn.clone().commit()).await?;
             }
         }
+
         for change in batch {
             match change {
                 Change::Put { .. } => self.written.puts += 1,
@@ -148,6 +153,7 @@ fn refused(change: &Change, error: Error) -> Failure {
         Change::Put { key, value, .. } => (key, value.len()),
         Change::Delete(key) => (key, 0),
     };
+
     let hint = match &error {
         Error::Refused { text, .. } if text.contains("request is too large") => {
             "; start the target with a larger --max-request-bytes"
@@ -157,7 +163,8 @@ fn refused(change: &Change, error: Error) -> Failure {
         }
         _ => "",
     };
-    let text = format!("the target does not take {} ({bytes} bytes): {error}{hint}", key.escape_ascii());
+
+    let text = format!("cannot write {} ({bytes} bytes) to the target: {error}{hint}", key.escape_ascii());
     match error {
         Error::Unavailable(_) => Failure::unreachable(text),
         _ => Failure::failed(text),

@@ -1,5 +1,5 @@
-//! Copies roles and users. A snapshot file has the hashes of passwords; a running etcd does not show
-//! them.
+//! Copies roles and users. A snapshot file has the hashes of passwords; a running etcd does not
+//! show them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,48 +19,51 @@ use crate::running::warn;
 pub struct Accounts {
     pub roles: Vec<Role>,
     pub users: Vec<User>,
-    /// The source asks for logins.
+    /// Authentication is enabled on the source.
     pub are_needed: bool,
 }
 
 /// Adds the roles and users that the target does not have. It keeps those that it has.
 pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
-    let of_client;
+    let fetched;
     let accounts = match source {
         Source::File(file) => &file.accounts,
         Source::Live(client) => {
-            of_client = read(client).await?;
-            &of_client
+            fetched = read(client).await?;
+            &fetched
         }
     };
     if accounts.roles.is_empty() && accounts.users.is_empty() {
         return Ok(());
     }
+
     let admin = target.users();
     let roles = add_roles(&admin, &accounts.roles).await?;
     let (users, without_password) = add_users(&admin, &accounts.users).await?;
     let all_users = accounts.users.len();
     let all_roles = accounts.roles.len();
     say(&format!("users {all_users}, roles {all_roles}; added {users} and {roles}"))?;
+
     if !without_password.is_empty() {
         warn(&format!(
-            "a running etcd does not show passwords; set them with `tenure user password NAME` for {}, or copy the users from a \
-             snapshot file, which has them",
+            "passwords cannot be read from a running etcd; set them with `tenure user password NAME` for {}, \
+             or copy the users from a snapshot file",
             without_password.join(", ")
         ));
     }
     if accounts.are_needed && !admin.status(AuthStatusRequest {}).await?.enabled {
-        warn("the source asks for logins and the target does not yet; `tenure auth enable` turns that on");
+        warn("authentication is enabled on the source but not on the target; run `tenure auth enable`");
     }
     Ok(())
 }
 
 /// Returns the number of new roles.
 async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
-    let present = admin.roles(AuthRoleListRequest {}).await?.roles;
+    let existing = admin.roles(AuthRoleListRequest {}).await?.roles;
     // The role root needs no permissions and exists without being added.
-    let missing = |role: &&Role| role.name != "root" && !present.contains(&text(&role.name));
+    let missing = |role: &&Role| role.name != "root" && !existing.contains(&text(&role.name));
     let new: Vec<&Role> = roles.iter().filter(missing).collect();
+
     for role in &new {
         let name = text(&role.name);
         admin.add_role(AuthRoleAddRequest { name: name.clone() }).await?;
@@ -74,9 +77,10 @@ async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
 
 /// Returns the number of new users, and the names of those whose password is unknown.
 async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>), Failure> {
-    let present = admin.list(AuthUserListRequest {}).await?.users;
-    let new: Vec<&User> = users.iter().filter(|user| !present.contains(&text(&user.name))).collect();
+    let existing = admin.list(AuthUserListRequest {}).await?.users;
+    let new: Vec<&User> = users.iter().filter(|user| !existing.contains(&text(&user.name))).collect();
     let mut without_password = Vec::new();
+
     for user in &new {
         let name = text(&user.name);
         let no_password = user.options.as_ref().is_some_and(|options| options.no_password);
@@ -88,6 +92,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
             ..AuthUserAddRequest::default()
         };
         admin.add(add).await?;
+
         if !user.password.is_empty() {
             // Only this call takes a hash.
             let change = AuthUserChangePasswordRequest {
@@ -99,6 +104,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
         } else if !no_password {
             without_password.push(name.clone());
         }
+
         for role in &user.roles {
             let grant = AuthUserGrantRoleRequest { user: name.clone(), role: role.clone() };
             admin.grant_role(grant).await?;
@@ -110,25 +116,27 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
 async fn read(source: &Client) -> Result<Accounts, Failure> {
     let admin = source.users();
     let names = match admin.roles(AuthRoleListRequest {}).await {
-        Ok(found) => found.roles,
+        Ok(response) => response.roles,
         Err(error) if is_refused(&error) => {
             warn(&format!(
-                "users and roles are not copied, because the source shows them only to root: {error}"
+                "skipping users and roles, because reading them from the source requires root: {error}"
             ));
             return Ok(Accounts::default());
         }
         Err(error) => return Err(error.into()),
     };
+
     let mut accounts = Accounts::default();
     for name in names {
-        let found = admin.role(AuthRoleGetRequest { role: name.clone() }).await?;
-        accounts.roles.push(Role { name: name.into(), key_permission: found.perm });
+        let response = admin.role(AuthRoleGetRequest { role: name.clone() }).await?;
+        accounts.roles.push(Role { name: name.into(), key_permission: response.perm });
     }
     for name in admin.list(AuthUserListRequest {}).await?.users {
         let roles = admin.get(AuthUserGetRequest { name: name.clone() }).await?.roles;
         accounts.users.push(User { name: name.into(), roles, ..User::default() });
     }
-    // etcd knows this call since 3.5.
+
+    // This RPC requires etcd 3.5.
     accounts.are_needed = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
     Ok(accounts)
 }
@@ -137,7 +145,7 @@ fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// Returns whether the source wants a login, or has no users at all.
+/// Returns whether the source denied access or does not support users.
 fn is_refused(error: &Error) -> bool {
     let codes = [Code::InvalidArgument, Code::PermissionDenied, Code::Unauthenticated, Code::Unimplemented];
     matches!(error, Error::Refused { code, .. } if codes.contains(code))

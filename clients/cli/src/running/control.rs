@@ -73,16 +73,17 @@ impl Message for Order {
 
     fn decode(line: &str) -> Option<Order> {
         let mut words = line.split(' ');
-        let order = match words.next()? {
+        let instruction = match words.next()? {
             "signal" => Order::Signal(signals::named(words.next()?)?),
             "until" => {
-                let mut moment = || Some(Duration::from_millis(words.next()?.parse().ok()?));
-                Order::Until { stop: moment()?, kill: moment()? }
+                let mut parse_time = || Some(Duration::from_millis(words.next()?.parse().ok()?));
+                Order::Until { stop: parse_time()?, kill: parse_time()? }
             }
             "kill" => Order::Kill,
             _ => return None,
         };
-        words.next().is_none().then_some(order)
+
+        words.next().is_none().then_some(instruction)
     }
 }
 
@@ -142,6 +143,7 @@ pub fn hand_over(mut socket: &UnixStream, file: impl AsFd) -> std::io::Result<()
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&files));
+
     sendmsg(socket, &[IoSlice::new(b"\n")], &mut ancillary, SendFlags::empty())?;
     socket.flush()
 }
@@ -151,12 +153,13 @@ pub fn take_over(socket: &UnixStream) -> std::io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+
     let mut files = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,
     });
     let file = files.next().and_then(|mut files| files.next());
-    file.ok_or_else(|| std::io::Error::other("no file descriptor was handed over"))
+    file.ok_or_else(|| std::io::Error::other("no file descriptor was received"))
 }
 
 #[cfg(test)]
@@ -166,10 +169,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_read_back_as_they_were_sent() {
+    fn control_messages_round_trip() {
         let until = Order::Until { stop: Duration::from_millis(1), kill: Duration::from_millis(2) };
-        for order in [Order::Signal(Signal::HUP), Order::Signal(Signal::TERM), until, Order::Kill] {
-            assert_eq!(Order::decode(&order.encode()), Some(order));
+        for instruction in [Order::Signal(Signal::HUP), Order::Signal(Signal::TERM), until, Order::Kill] {
+            assert_eq!(Order::decode(&instruction.encode()), Some(instruction));
         }
         for report in [Report::Expired, Report::Warning("two words".into())] {
             assert_eq!(Report::decode(&report.encode()), Some(report));
@@ -180,12 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_descriptor_goes_over_the_socket() {
-        let (ours, theirs) = UnixStream::pair().unwrap();
+    fn file_descriptor_is_passed_over_the_socket() {
+        let (sender, receiver) = UnixStream::pair().unwrap();
         let mut file = tempfile::tempfile().unwrap();
-        hand_over(&ours, &file).unwrap();
-        let mut taken = std::fs::File::from(take_over(&theirs).unwrap());
-        taken.write_all(b"seen").unwrap();
+
+        hand_over(&sender, &file).unwrap();
+        let mut received = std::fs::File::from(take_over(&receiver).unwrap());
+        received.write_all(b"seen").unwrap();
+
         let mut text = String::new();
         std::io::Seek::rewind(&mut file).unwrap();
         std::io::Read::read_to_string(&mut file, &mut text).unwrap();

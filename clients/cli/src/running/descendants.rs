@@ -36,9 +36,10 @@ impl Children {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
             .map_err(|error| Failure::failed(format!("cannot adopt processes: {error}")))?;
-        let ended = signal(SignalKind::child());
-        let ended = ended.map_err(|error| Failure::failed(format!("cannot wait for processes: {error}")))?;
-        Ok(Children { ended })
+        let sigchld = signal(SignalKind::child());
+        let sigchld =
+            sigchld.map_err(|error| Failure::failed(format!("cannot wait for processes: {error}")))?;
+        Ok(Children { ended: sigchld })
     }
 
     /// Reaps the next child that ends. Returns `None` if there are no children.
@@ -65,18 +66,19 @@ pub struct Process {
 
 /// Sends a signal to every descendant. Returns those that this process has no permission to signal.
 pub fn signal_all(signal: Signal) -> Vec<Process> {
-    let refuses = |process: &Process| kill_process(process.pid, signal) == Err(Errno::PERM);
-    descendants().into_iter().filter(refuses).collect()
+    let is_denied = |process: &Process| kill_process(process.pid, signal) == Err(Errno::PERM);
+    descendants().into_iter().filter(is_denied).collect()
 }
 
 /// Returns all running descendants, parents before their children. The list is empty on systems
 /// without `/proc`.
 pub fn descendants() -> Vec<Process> {
-    let mut others = processes();
+    let mut remaining = processes();
     let mut found: Vec<Process> = Vec::new();
     let mut parent = rustix::process::getpid().as_raw_nonzero().get();
+
     for next in 0.. {
-        found.extend(others.extract_if(.., |process| process.parent == parent));
+        found.extend(remaining.extract_if(.., |process| process.parent == parent));
         match found.get(next) {
             Some(process) => parent = process.pid.as_raw_nonzero().get(),
             None => break,
@@ -98,10 +100,12 @@ fn parse(pid: i32, stat: &[u8]) -> Option<Process> {
     let stat = String::from_utf8_lossy(stat);
     let (start, rest) = stat.rsplit_once(") ")?;
     let (_, name) = start.split_once(" (")?;
-    let mut words = rest.split(' ');
-    let state = words.next()?;
-    let parent = words.next()?.parse().ok()?;
-    let threads: u32 = words.nth(15)?.parse().ok()?;
+
+    let mut fields = rest.split(' ');
+    let state = fields.next()?;
+    let parent = fields.next()?.parse().ok()?;
+    let threads: u32 = fields.nth(15)?.parse().ok()?;
+
     let running = !matches!(state, "Z" | "X") || threads > 1;
     running.then_some(Process { pid: Pid::from_raw(pid)?, name: name.to_owned(), parent })
 }
@@ -113,15 +117,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_may_hold_what_they_like() {
+    fn stat_parser_accepts_any_process_name() {
         let stat = |name: &str, state: char, threads: u32| {
             format!("7 ({name}) {state} 3 7 7 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 {threads} 0 1 2\n")
                 .into_bytes()
         };
+
         let process = parse(7, &stat("a) Z 1 (b", 'S', 1)).unwrap();
         assert_eq!((process.name.as_str(), process.parent), ("a) Z 1 (b", 3));
-        assert!(parse(7, &stat("sh", 'Z', 1)).is_none(), "it has ended");
-        assert!(parse(7, &stat("java", 'Z', 2)).is_some(), "its other threads run");
+        assert!(parse(7, &stat("sh", 'Z', 1)).is_none(), "a zombie is not running");
+        assert!(parse(7, &stat("java", 'Z', 2)).is_some(), "other threads are still running");
         assert!(parse(7, b"").is_none());
     }
 }

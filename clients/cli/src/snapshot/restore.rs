@@ -16,9 +16,10 @@ use crate::running::warn;
 use crate::{output, progress};
 
 const EXAMPLES: &str = "\
-Run it once for each member of the new cluster, on that member's machine, with the same file and the same flags but the member's own
---name, --initial-advertise-peer-urls and --data-dir. Then start all of them with the same flags. Leases begin anew with their full
-time; alarms and members of the old cluster stay behind. Let no member of the old cluster run any more, or let clients not reach it.
+Run this on each member of the new cluster with the same file and flags, changing only --name,
+--initial-advertise-peer-urls and --data-dir. Then start all members with those flags. Leases
+restart with their full TTL; alarms and the old membership are not restored. Stop all members of the
+old cluster first, or make them unreachable for clients.
 
 Examples:
   tenure snapshot restore backup.db --data-dir /var/lib/tenure
@@ -29,7 +30,7 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Restore {
-    /// The saved file
+    /// Backup file
     file: PathBuf,
     /// This member's name
     #[arg(long, default_value = "default")]
@@ -37,23 +38,25 @@ pub struct Restore {
     /// The new cluster's members, as name=url,name=url [default: this member alone]
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
-    /// Part of the new cluster's id, the same for all its members [default: from the file's own hash]
+    /// Token from which the cluster ID is derived; must match on all members [default: derived from
+    /// the file's hash]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
-    /// This member's peer URLs, as --initial-cluster has them
+    /// This member's peer URLs, as listed in --initial-cluster
     #[arg(long, value_name = "URL,...", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-    /// A directory that is empty or not there yet [default: NAME.etcd]
+    /// Data directory to create; must be empty or absent [default: NAME.etcd]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The Raft log, if on a disk of its own
+    /// Directory for the Raft log, if it is on a separate disk
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Skip exactly N revisions, which must lead beyond every fencing token issued so far [default: the cluster continues at
-    /// the time of its first start, in microseconds since 1970]
+    /// Raise the revision by exactly N; the result must exceed every fencing token issued so far
+    /// [default: raise it to the Unix time of the first start, in microseconds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: Option<i64>,
-    /// Take all before the new revision for compacted, so that who watches from before learns it; needed with a bump
+    /// Mark earlier revisions as compacted, so that old watches fail; required unless
+    /// --bump-revision is 0
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
     mark_compacted: bool,
 }
@@ -61,39 +64,43 @@ pub struct Restore {
 impl Restore {
     pub fn run(self) -> Result<(), Failure> {
         if self.bump_revision != Some(0) && !self.mark_compacted {
-            let text = "--bump-revision without --mark-compacted would have watchers wait for revisions that never come; \
-                        give --mark-compacted=true, or --bump-revision=0";
+            let text = "--bump-revision requires --mark-compacted, or watchers would wait for skipped revisions; \
+                        pass --mark-compacted=true or --bump-revision=0";
             return Err(Failure::failed(text));
         }
-        let began = Instant::now();
+
+        let started = Instant::now();
         let file = BackupFile::at(&self.file)?;
         // Report invalid flags before the whole file is read.
         self.bootstrap("not known yet")?;
-        let survey = file.survey()?;
-        let token = self.initial_cluster_token.clone().unwrap_or_else(|| token_of(&survey));
+        let backup = file.survey()?;
+
+        let token = self.initial_cluster_token.clone().unwrap_or_else(|| token_of(&backup));
         // As in the server, an empty flag counts as left out.
-        let given = |dir: &Option<PathBuf>| dir.clone().filter(|dir| !dir.as_os_str().is_empty());
+        let non_empty = |dir: &Option<PathBuf>| dir.clone().filter(|dir| !dir.as_os_str().is_empty());
         let plan = Plan {
             bootstrap: self.bootstrap(&token)?,
-            data_dir: given(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
-            wal_dir: given(&self.wal_dir),
+            data_dir: non_empty(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
+            wal_dir: non_empty(&self.wal_dir),
             bump: self.bump_revision,
             mark_compacted: self.mark_compacted,
         };
+
         let bar = progress::Bytes::start("restoring", file.size);
-        let restored = restore::restore(&plan, &survey, bar.follow(file.open()?));
+        let restored = restore::restore(&plan, &backup, bar.follow(file.open()?));
         drop(bar);
         let restored = restored.map_err(|error| match error {
             restore::Error::Backup(error) => Failure::of_backup(&self.file, &error),
             error => Failure::failed(format!("cannot restore {}: {error}", self.file.display())),
         })?;
-        tell(&self, &survey, &restored, began)
+
+        tell(&self, &backup, &restored, started)
     }
 
     /// Returns the new cluster that these flags describe.
     fn bootstrap(&self, token: &str) -> Result<Bootstrap, Failure> {
         let peer_urls = urls::peer_urls(&self.initial_advertise_peer_urls)
-            .map_err(|why| Failure::failed(format!("--initial-advertise-peer-urls: {why}")))?;
+            .map_err(|reason| Failure::failed(format!("--initial-advertise-peer-urls: {reason}")))?;
         let bootstrap = match &self.initial_cluster {
             None => Bootstrap::alone(&self.name, &peer_urls, token),
             Some(text) => Bootstrap::parse(text, Names::All, &self.name, &peer_urls, token),
@@ -104,28 +111,29 @@ impl Restore {
 
 /// Returns a cluster token derived from the file's hash. It is unique to this backup, and all
 /// members compute the same one without coordination.
-fn token_of(survey: &VerifiedBackup) -> String {
-    let hex: String = survey.whole.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+fn token_of(backup: &VerifiedBackup) -> String {
+    let hex: String = backup.whole.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     format!("restored-{hex}")
 }
 
 fn tell(
-    asked: &Restore,
-    survey: &VerifiedBackup,
+    args: &Restore,
+    backup: &VerifiedBackup,
     restored: &Restored,
-    began: Instant,
+    started: Instant,
 ) -> Result<(), Failure> {
     let Restored { identity, data_dir, revision } = restored;
-    let machine = &survey.machine;
+    let machine = &backup.machine;
     output::say(&format!(
         "restored revision {} (keys: {}, leases: {}) into {} in {:.1} s",
         machine.revision(),
         machine.index().live_keys(),
         machine.leases().len(),
         data_dir.display(),
-        began.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     ))?;
-    let (count, rest) = match identity.first_members.len() {
+
+    let (count, hint) = match identity.first_members.len() {
         1 => ("of one member".to_owned(), ""),
         members => (
             format!("of {members} members"),
@@ -136,8 +144,9 @@ fn tell(
         "member {} of the new cluster {} {count}, which begins at revision {revision}",
         identity.member, identity.cluster
     ))?;
-    if asked.bump_revision.is_none() {
+
+    if args.bump_revision.is_none() {
         warn("the first start raises the revision to the current time; check the members' clocks");
     }
-    output::say(&format!("start it with --name {} --data-dir {}{rest}", asked.name, data_dir.display()))
+    output::say(&format!("start it with --name {} --data-dir {}{hint}", args.name, data_dir.display()))
 }

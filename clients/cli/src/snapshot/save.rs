@@ -16,11 +16,12 @@ use crate::running::warn;
 use crate::{output, progress};
 
 const EXAMPLES: &str = "\
-The file is written under another name first, read back and verified, and only then gets its own. Only its owner may read it: it
-holds every value. A pipe or device is written to as it is, and verified on the way.
+The backup is written to a temporary file, verified and then renamed. Only its owner can read it,
+because it contains all values. A pipe or device is written directly and verified while streaming.
 
-With --data-dir no server is asked: the backup is made from what a stopped member has, be it the last one of its cluster. Its
-directory is not changed. What the member had not heard of before it stopped is not in the backup.
+With --data-dir, the backup is created offline from a stopped member, even if no other member
+survives. The directory is not modified. Writes that had not been replicated to this member are not
+included.
 
 Examples:
   tenure snapshot save backup.db
@@ -36,10 +37,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub struct Save {
     /// File to write, replacing an existing one; - is standard output
     file: PathBuf,
-    /// Save from this data directory of a stopped member instead of asking a running one
+    /// Save from the data directory of a stopped member instead of from a running cluster
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The stopped member's Raft log, if it is on a disk of its own
+    /// Raft log directory of the stopped member, if it is on a separate disk
     #[arg(long, value_name = "DIR", requires = "data_dir")]
     wal_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -48,18 +49,19 @@ pub struct Save {
 
 impl Save {
     pub async fn run(self) -> Result<(), Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let (source, received, target) = match &self.data_dir {
             Some(data_dir) => self.copy_directory(data_dir).await?,
             None => self.ask_server().await?,
         };
-        let say = target.reporter();
+
+        let report = target.reporter();
         let revision = target.finish()?;
-        say(&format!(
+        report(&format!(
             "saved {} from {source}: revision {revision}, {}, verified, in {:.1} s",
             self.file.display(),
             output::bytes(received),
-            began.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         ))
     }
 
@@ -67,13 +69,14 @@ impl Save {
         let stopped = Stopped::open(data_dir, self.wal_dir.as_deref())?;
         let mut target = Target::open(&self.file)?;
         let written = stopped.write(&mut target)?;
+
         warn(
-            "this is what one member had when it stopped; if others have their data too, save from each and restore the file \
-             with the highest revision",
+            "this backup contains only one member's state; if other members still have data, save each \
+             and restore the backup with the highest revision",
         );
         if stopped.uncommitted > 0 {
             warn(&format!(
-                "left out {} entries at the end of its log that are not known to be committed",
+                "skipped {} entries at the end of the log that are not known to be committed",
                 stopped.uncommitted
             ));
         }
@@ -84,31 +87,34 @@ impl Save {
         let (endpoint, channel) = self.endpoints.connect().await?;
         let mut target = Target::open(&self.file)?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
-        let refused = |status: tonic::Status| {
-            Failure::failed(format!("{endpoint} gave no snapshot: {}", status.message()))
+        let request_failed = |status: tonic::Status| {
+            Failure::failed(format!("snapshot request to {endpoint} failed: {}", status.message()))
         };
-        let mut stream = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
+        let mut stream = client.snapshot(SnapshotRequest {}).await.map_err(request_failed)?.into_inner();
+
         let bar = progress::Bytes::start("saving", 0);
         let mut received = 0;
         loop {
-            let piece = tokio::time::timeout(SILENCE_MAX, stream.message()).await.map_err(|_| {
+            let chunk = tokio::time::timeout(SILENCE_MAX, stream.message()).await.map_err(|_| {
                 Failure::unreachable(format!(
-                    "{endpoint} fell silent in the middle of its snapshot, after {}; try another member",
+                    "the snapshot stream from {endpoint} stalled after {}; try another member",
                     output::bytes(received)
                 ))
             })?;
-            let broken = |status: tonic::Status| {
+            let stream_failed = |status: tonic::Status| {
                 let text = status.message();
                 Failure::unreachable(format!(
-                    "the snapshot of {endpoint} broke off after {}: {text}",
+                    "the snapshot stream from {endpoint} failed after {}: {text}",
                     output::bytes(received)
                 ))
             };
-            let Some(piece) = piece.map_err(broken)? else { break };
-            target.write(&piece.blob)?;
-            received += piece.blob.len() as u64;
-            bar.at(received, received + piece.remaining_bytes);
+            let Some(chunk) = chunk.map_err(stream_failed)? else { break };
+
+            target.write(&chunk.blob)?;
+            received += chunk.blob.len() as u64;
+            bar.at(received, received + chunk.remaining_bytes);
         }
+
         drop(bar);
         Ok((endpoint, received, target))
     }

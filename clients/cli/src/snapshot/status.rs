@@ -14,7 +14,7 @@ use crate::output::{self, Fact, Format};
 use crate::progress;
 
 const EXAMPLES: &str = "\
-The hash is the one that `etcdctl endpoint hashkv --rev REVISION` gives for the same history.
+The hash matches that of `etcdctl endpoint hashkv --rev REVISION` for the same history.
 
 Examples:
   tenure snapshot status backup.db
@@ -23,7 +23,7 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Status {
-    /// The saved file
+    /// Backup file
     file: PathBuf,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
@@ -33,28 +33,29 @@ pub struct Status {
 impl Status {
     pub fn run(self) -> Result<(), Failure> {
         let file = BackupFile::at(&self.file)?;
-        let survey = file.survey()?;
+        let backup = file.survey()?;
         let hash = {
             let bar = progress::Bytes::start("hashing", file.size);
-            survey.hash(bar.follow(file.open()?)).map_err(|error| Failure::of_backup(&self.file, &error))?
+            backup.hash(bar.follow(file.open()?)).map_err(|error| Failure::of_backup(&self.file, &error))?
         };
-        output::print(self.output, facts(&survey, hash))
+        output::print(self.output, facts(&backup, hash))
     }
 }
 
-fn facts(survey: &VerifiedBackup, hash: u32) -> Vec<Fact> {
-    let VerifiedBackup { head, whole, machine } = survey;
+fn facts(backup: &VerifiedBackup, hash: u32) -> Vec<Fact> {
+    let VerifiedBackup { head, whole: summary, machine } = backup;
     let leases = machine.leases().len();
     let index = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
-    let sha256: String = whole.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+    let sha256: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+
     vec![
         Fact::new("hash", "hash", hash).note(format!("({hash:08x})")),
         Fact::new("revision", "revision", machine.revision().0),
         Fact::new("compacted", "compacted at", machine.compacted().0),
         Fact::new("totalKey", "keys", machine.index().live_keys()),
-        Fact::new("records", "records", whole.records).note("with earlier values of keys"),
+        Fact::new("records", "records", summary.records).note("with earlier values of keys"),
         Fact::new("leases", "leases", leases),
-        Fact::new("totalSize", "size", whole.size).note(format!("({})", output::bytes(whole.size))),
+        Fact::new("totalSize", "size", summary.size).note(format!("({})", output::bytes(summary.size))),
         Fact::new("version", "version", head.version.clone()),
         Fact::new("cluster", "cluster", ClusterId(head.cluster).to_string()),
         Fact::new("member", "member", MemberId(head.member).to_string()).note(&head.member_name),
@@ -66,9 +67,9 @@ fn facts(survey: &VerifiedBackup, hash: u32) -> Vec<Fact> {
 }
 
 /// Returns the backup's age as text, shown next to the Unix time.
-fn age(taken: i64) -> String {
+fn age(taken_at: i64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    match now.checked_sub(taken.unsigned_abs()) {
+    match now.checked_sub(taken_at.unsigned_abs()) {
         Some(seconds @ 0..60) => format!("({seconds} s ago)"),
         Some(seconds @ 60..3_600) => format!("({} min ago)", seconds / 60),
         Some(seconds @ 3_600..172_800) => format!("({} h ago)", seconds / 3_600),

@@ -36,46 +36,51 @@ impl Stopped {
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Stopped, Failure> {
         let member = StoppedMember::hold(data_dir).map_err(|error| match error {
             data_dir::Error::InUse(_) => Failure::failed(format!(
-                "a member runs on {}; save from it with --endpoints, or stop it first",
+                "{} is in use by a running member; save from it with --endpoints, or stop it first",
                 data_dir.display()
             )),
             data_dir::Error::Etcd(_) => Failure::failed(format!(
-                "{0} belongs to an etcd; copy it into Tenure with `tenure migrate --from-snapshot {0}/member/snap/db`",
+                "{0} is an etcd data directory; copy it into Tenure with `tenure migrate \
+                 --from-snapshot {0}/member/snap/db`",
                 data_dir.display()
             )),
             error => Failure::failed(error),
         })?;
+
         let log = wal_dir.map_or_else(|| data_dir.join("wal"), Path::to_owned);
         if !log.is_dir() {
             return Err(Failure::failed(format!(
-                "there is no Raft log in {}; give --wal-dir as the member was started with it",
+                "no Raft log found in {}; pass the member's --wal-dir",
                 log.display()
             )));
         }
+
         let copy = tempfile::Builder::new().prefix("tenure-save-").tempdir();
         let copy = copy.map_err(|error| {
             let text = format!(
-                "cannot create a directory to work in: {error}; set TMPDIR to one with room for the log"
+                "cannot create a temporary directory: {error}; set TMPDIR to a directory with space \
+                 for the log"
             );
             Failure::failed(text)
         })?;
         mirror(&data_dir.join("state"), &copy.path().join("state"), false)?;
         mirror(&log, &copy.path().join("wal"), false)?;
 
-        let unreadable = |error: &dyn std::fmt::Display| {
+        let read_failure = |error: &dyn std::fmt::Display| {
             // Replace the copy's paths in the message by the original ones.
             let text = error
                 .to_string()
                 .replace(&copy.path().display().to_string(), &data_dir.display().to_string());
-            Failure::failed(format!("cannot read what the member in {} has: {text}", data_dir.display()))
+            Failure::failed(format!("cannot read the data directory {}: {text}", data_dir.display()))
         };
+
         let options = WalOptions { workers: Workers::Caller, ..WalOptions::default() };
         let wal = Wal::open(Arc::new(Files), &copy.path().join("wal"), options);
-        let wal = wal.map_err(|error| unreadable(&error))?;
+        let wal = wal.map_err(|error| read_failure(&error))?;
         let store = Store::open(&copy.path().join("state"), StoreOptions::default());
-        let store = store.map_err(|error| unreadable(&error))?;
+        let store = store.map_err(|error| read_failure(&error))?;
         let state = stopped::recover(&wal, store);
-        let state = state.map_err(|error| unreadable(&error))?;
+        let state = state.map_err(|error| read_failure(&error))?;
         Ok(Stopped { member, uncommitted: state.uncommitted, state, _copy: copy })
     }
 
@@ -86,6 +91,7 @@ impl Stopped {
             |error: &dyn std::fmt::Display| Failure::failed(format!("cannot read the state: {error}"));
         let snapshot = self.state.store.snapshot().map_err(|error| failed(&error))?;
         let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
+
         let cluster = self.member.identity.cluster.0;
         let member = self.member.identity.member.0;
         let name = self.state.machine.members().get(member).map(|member| member.name.clone());
@@ -98,11 +104,12 @@ impl Stopped {
             taken_unix_seconds: i64::try_from(now).unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
         };
+
         let mut size = 0;
         let mut written = Ok(());
-        let send = |piece: prost::bytes::Bytes| {
-            size += piece.len() as u64;
-            written = target.write(&piece);
+        let send = |chunk: prost::bytes::Bytes| {
+            size += chunk.len() as u64;
+            written = target.write(&chunk);
             written.is_ok()
         };
         tenure_disk::backup::write(&snapshot, &head.encode_to_vec(), send).map_err(|error| failed(&error))?;
@@ -111,11 +118,12 @@ impl Stopped {
 }
 
 /// Copies a directory recursively. Immutable files are linked instead.
-fn mirror(from: &Path, to: &Path, unchanging: bool) -> Result<(), Failure> {
+fn mirror(from: &Path, to: &Path, immutable: bool) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
         let text = format!("cannot copy {} to {}: {error}", from.display(), to.display());
-        Failure::failed(format!("{text}; set TMPDIR to a directory with room for the log"))
+        Failure::failed(format!("{text}; set TMPDIR to a directory with space for the log"))
     };
+
     std::fs::create_dir(to).map_err(failed)?;
     for entry in std::fs::read_dir(from).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -123,8 +131,8 @@ fn mirror(from: &Path, to: &Path, unchanging: bool) -> Result<(), Failure> {
         let name = entry.file_name();
         let copy = to.join(&name);
         if path.is_dir() {
-            mirror(&path, &copy, UNCHANGING.iter().any(|folder| name == *folder))?;
-        } else if unchanging {
+            mirror(&path, &copy, UNCHANGING.iter().any(|directory| name == *directory))?;
+        } else if immutable {
             let original = path.canonicalize().map_err(failed)?;
             std::os::unix::fs::symlink(original, copy).map_err(failed)?;
         } else {

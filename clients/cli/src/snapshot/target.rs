@@ -35,23 +35,27 @@ impl Target {
         if path == Path::new("-") {
             return Ok(Target::Stream(Stream::new("standard output".into(), Box::new(std::io::stdout()))));
         }
-        let refused = |why: &str| Err(Failure::failed(format!("{} {why}", path.display())));
+
+        let reject = |reason: &str| Err(Failure::failed(format!("{} {reason}", path.display())));
         let kind = match std::fs::metadata(path) {
             Ok(metadata) => metadata.file_type(),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return match path.is_symlink() {
-                    true => refused("is a symbolic link to nothing; name the file itself"),
-                    false => Ok(Target::File(Part::create(path)?)),
+                return if path.is_symlink() {
+                    reject("is a dangling symbolic link; specify the file itself")
+                } else {
+                    Ok(Target::File(Part::create(path)?))
                 };
             }
-            Err(error) => return refused(&format!("cannot be looked at: {error}")),
+            Err(error) => return reject(&format!("is not accessible: {error}")),
         };
+
         if kind.is_dir() {
-            return refused("is no file; name one");
+            return reject("is a directory; specify a file");
         }
         if kind.is_block_device() {
-            return refused("is a disk, and a backup would overwrite what is on it; name a file");
+            return reject("is a block device, which the backup would overwrite; specify a file");
         }
+
         if kind.is_file() {
             // Replace the file that a symbolic link points to, not the link.
             let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
@@ -59,7 +63,7 @@ impl Target {
         }
         match OpenOptions::new().write(true).open(path) {
             Ok(file) => Ok(Target::Stream(Stream::new(path.display().to_string(), Box::new(file)))),
-            Err(error) => refused(&format!("cannot be written to: {error}")),
+            Err(error) => reject(&format!("cannot be written to: {error}")),
         }
     }
 
@@ -113,12 +117,15 @@ impl Stream {
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        let room = HEAD_BYTES.saturating_sub(self.first.len()).min(bytes.len());
-        self.first.extend(&bytes[..room]);
+        let head_bytes = HEAD_BYTES.saturating_sub(self.first.len()).min(bytes.len());
+        self.first.extend(&bytes[..head_bytes]);
+
+        // Hold back the bytes that may turn out to be the checksum.
         self.last.extend(bytes);
-        let certain = self.last.len().saturating_sub(DIGEST_BYTES);
-        self.sum.update(&self.last[..certain]);
-        self.last.drain(..certain);
+        let payload_bytes = self.last.len().saturating_sub(DIGEST_BYTES);
+        self.sum.update(&self.last[..payload_bytes]);
+        self.last.drain(..payload_bytes);
+
         self.output.write_all(bytes).map_err(|error| self.failed(&error))
     }
 
@@ -126,13 +133,14 @@ impl Stream {
         self.output.flush().map_err(|error| self.failed(&error))?;
         if self.sum.finalize()[..] != self.last[..] {
             return Err(Failure::damaged(format!(
-                "what was written to {} is damaged: its checksum is not the one it ends with; save again",
+                "the backup written to {} is corrupt: checksum mismatch; save it again",
                 self.name
             )));
         }
-        let unknown = |error: backup::Error| Failure::of_backup(Path::new(&self.name), &error);
-        let reader = Reader::open(&self.first[..]).map_err(|error| unknown(error.into()))?;
-        Ok(backup::head(reader.head()).map_err(unknown)?.applied.unwrap_or_default().revision)
+
+        let invalid = |error: backup::Error| Failure::of_backup(Path::new(&self.name), &error);
+        let reader = Reader::open(&self.first[..]).map_err(|error| invalid(error.into()))?;
+        Ok(backup::head(reader.head()).map_err(invalid)?.applied.unwrap_or_default().revision)
     }
 
     fn failed(&self, error: &std::io::Error) -> Failure {
@@ -151,8 +159,9 @@ impl Part {
     fn create(target: &Path) -> Result<Part, Failure> {
         let mut name = target.file_name().unwrap_or_default().to_owned();
         if name.is_empty() {
-            return Err(Failure::failed(format!("{} is no file; name one", target.display())));
+            return Err(Failure::failed(format!("{} has no file name; specify a file", target.display())));
         }
+
         name.push(".part");
         let path = target.with_file_name(name);
         // A file left by an earlier run may be readable by other users.
@@ -173,10 +182,12 @@ impl Part {
         let file = BackupFile::at(&self.path)?;
         let bar = progress::Bytes::start("verifying", file.size);
         let damaged = |error: backup::Error| Failure::of_backup(&self.path, &error);
+
         let mut reader = Reader::open(bar.follow(file.open()?)).map_err(|error| damaged(error.into()))?;
         for item in reader.by_ref() {
             item.map_err(|error| damaged(error.into()))?;
         }
+
         Ok(backup::head(reader.head()).map_err(damaged)?.applied.unwrap_or_default().revision)
     }
 

@@ -27,116 +27,129 @@ pub enum Keys {
 
 /// Parses one compare.
 pub fn compare(text: &[u8]) -> Result<Compare, String> {
-    let wrong = || not_understood(text);
-    let open = text.iter().position(|byte| *byte == b'(').ok_or_else(wrong)?;
-    let what = text[..open].trim_ascii();
+    let invalid = || not_understood(text);
+    let open = text.iter().position(|byte| *byte == b'(').ok_or_else(invalid)?;
+    let target = text[..open].trim_ascii();
     let rest = &text[open + 1..];
-    let existence = matches!(what, b"absent" | b"present");
-    let (key, rest) = split_key(text, rest, existence)?;
-    if existence {
-        return Ok(if what == b"absent" { when::absent(key) } else { when::present(key) });
+
+    let is_existence_check = matches!(target, b"absent" | b"present");
+    let (key, rest) = split_key(text, rest, is_existence_check)?;
+    if is_existence_check {
+        return Ok(if target == b"absent" { when::absent(key) } else { when::present(key) });
     }
-    let (is, value) = sign(rest).ok_or_else(wrong)?;
+
+    let (operator, value) = sign(rest).ok_or_else(invalid)?;
     let number = || {
         let value = value.trim_ascii();
         let value = quotes::whole(value).unwrap_or_else(|| value.to_vec());
-        String::from_utf8(value).map_err(|_| wrong())
+        String::from_utf8(value).map_err(|_| invalid())
     };
-    let count = || number()?.parse::<i64>().map_err(|_| wrong());
-    Ok(match what {
+    let count = || number()?.parse::<i64>().map_err(|_| invalid());
+
+    Ok(match target {
         b"value" | b"val" => match value.strip_prefix(b"=") {
-            None => when::value(key, is, word(text, "the value", value)?),
+            None => when::value(key, operator, word(text, "the value", value)?),
             // For example `value(KEY)==TEXT`.
-            Some(behind) => return Err(ambiguous(text, "the value", value, behind.trim_ascii())),
+            Some(remainder) => return Err(ambiguous(text, "the value", value, remainder.trim_ascii())),
         },
-        b"version" | b"ver" => when::version(key, is, count()?),
-        b"created" | b"create" => when::created(key, is, count()?),
-        b"changed" | b"mod" => when::changed(key, is, count()?),
-        b"lease" => when::lease(key, is, crate::lease::id(&number()?)?),
-        _ => return Err(wrong()),
+        b"version" | b"ver" => when::version(key, operator, count()?),
+        b"created" | b"create" => when::created(key, operator, count()?),
+        b"changed" | b"mod" => when::changed(key, operator, count()?),
+        b"lease" => when::lease(key, operator, crate::lease::id(&number()?)?),
+        _ => return Err(invalid()),
     })
 }
 
 fn not_understood(compare: &[u8]) -> String {
-    format!("`{}` asks nothing that is understood: see `tenure txn --help`", output::text(compare))
+    format!("invalid condition `{}`; see `tenure txn --help`", output::text(compare))
 }
 
-/// Splits `rest`, which follows the opening parenthesis, into the key and what follows the closing one.
-fn split_key<'a>(text: &[u8], rest: &'a [u8], existence: bool) -> Result<(Vec<u8>, &'a [u8]), String> {
+/// Splits `rest`, which follows the opening parenthesis, into the key and what follows the closing
+/// one.
+fn split_key<'a>(
+    text: &[u8],
+    rest: &'a [u8],
+    is_existence_check: bool,
+) -> Result<(Vec<u8>, &'a [u8]), String> {
     let quoted = quotes::read(rest.trim_ascii_start());
     if let Some(quoted) = quoted
-        && let Some(behind) = quoted.rest.trim_ascii_start().strip_prefix(b")")
-        && ends_key(behind, existence)
+        && let Some(remainder) = quoted.rest.trim_ascii_start().strip_prefix(b")")
+        && ends_key(remainder, is_existence_check)
     {
-        return Ok((quoted.word, behind));
+        return Ok((quoted.word, remainder));
     }
+
     // Both the key and the value may contain parentheses.
-    let closing = (0..rest.len()).filter(|at| rest[*at] == b')' && ends_key(&rest[at + 1..], existence));
+    let closing = (0..rest.len())
+        .filter(|index| rest[*index] == b')' && ends_key(&rest[index + 1..], is_existence_check));
     let closing: Vec<usize> = closing.collect();
     match closing[..] {
         [] => Err(not_understood(text)),
-        [at] => Ok((word(text, "the key", &rest[..at])?, &rest[at + 1..])),
+        [index] => Ok((word(text, "the key", &rest[..index])?, &rest[index + 1..])),
         [first, second, ..] => Err(ambiguous(text, "the key", &rest[..first], &rest[..second])),
     }
 }
 
-/// Returns whether a key can end before `behind`.
-fn ends_key(behind: &[u8], existence: bool) -> bool {
-    if existence { behind.trim_ascii().is_empty() } else { sign(behind).is_some() }
+/// Returns whether a key can end before `remainder`.
+fn ends_key(remainder: &[u8], is_existence_check: bool) -> bool {
+    if is_existence_check { remainder.trim_ascii().is_empty() } else { sign(remainder).is_some() }
 }
 
-/// Parses the operator and returns it with the value that follows. If there is a blank before the
-/// operator, one blank after it is skipped.
+/// Parses the operator and returns it with the value that follows. If there is a space before the
+/// operator, one space after it is skipped.
 fn sign(text: &[u8]) -> Option<(Is, &[u8])> {
     let signs: [(&[u8], Is); 4] =
         [(b"!=", Is::NotEqual), (b"=", Is::Equal), (b"<", Is::Less), (b">", Is::Greater)];
     let trimmed = text.trim_ascii_start();
-    let (is, value) = signs.into_iter().find_map(|(sign, is)| Some((is, trimmed.strip_prefix(sign)?)))?;
+    let (operator, value) =
+        signs.into_iter().find_map(|(sign, operator)| Some((operator, trimmed.strip_prefix(sign)?)))?;
     let spaced = trimmed.len() < text.len();
-    Some((is, value.strip_prefix(b" ").filter(|_| spaced).unwrap_or(value)))
+    Some((operator, value.strip_prefix(b" ").filter(|_| spaced).unwrap_or(value)))
 }
 
 /// Parses one operation.
 pub fn operation(text: &[u8]) -> Result<Operation, String> {
-    let wrong =
-        || format!("`{}` does nothing that is understood: see `tenure txn --help`", output::text(text));
+    let invalid = || format!("invalid operation `{}`; see `tenure txn --help`", output::text(text));
     let trimmed = text.trim_ascii_start();
-    let blank = trimmed.iter().position(|byte| *byte == b' ').ok_or_else(wrong)?;
-    let verb = &trimmed[..blank];
-    let rest = trimmed[blank..].trim_ascii_start();
+    let space = trimmed.iter().position(|byte| *byte == b' ').ok_or_else(invalid)?;
+    let keyword = &trimmed[..space];
+    let rest = trimmed[space..].trim_ascii_start();
+
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     if rest.starts_with(b"--") {
         return Err(format!(
-            "`{}` has a flag, and operations take none: `get KEY...` is for all keys that begin with KEY; a key that \
-             begins with -- has to be in quotes",
+            "`{}`: operations take no flags; use `get KEY...` for a prefix, and quote a key that \
+             starts with --",
             output::text(text)
         ));
     }
-    match verb {
+
+    match keyword {
         b"put" => put(text, rest),
-        b"get" => Ok(Operation::Get(keys(text, verb, rest)?)),
-        b"del" => Ok(Operation::Delete(keys(text, verb, rest)?)),
-        _ => Err(wrong()),
+        b"get" => Ok(Operation::Get(keys(text, keyword, rest)?)),
+        b"del" => Ok(Operation::Delete(keys(text, keyword, rest)?)),
+        _ => Err(invalid()),
     }
 }
 
-/// Parses a key and the value after it, separated by one blank. Unless the value is a single quoted
-/// word, all of it is kept, including blanks and line ends.
+/// Parses a key and the value after it, separated by one space. Unless the value is a single quoted
+/// word, all of it is kept, including spaces and line ends.
 fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
     let quoted = quotes::read(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
-    let (key, behind) = match quoted {
+    let (key, remainder) = match quoted {
         Some(quoted) => (quoted.word, quoted.rest),
         None => {
             let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
-            if let Some(at) = rest[..end].iter().position(u8::is_ascii_whitespace) {
-                return Err(ambiguous(text, "the key", &rest[..end], &rest[..at]));
+            if let Some(index) = rest[..end].iter().position(u8::is_ascii_whitespace) {
+                return Err(ambiguous(text, "the key", &rest[..end], &rest[..index]));
             }
             (word(text, "the key", &rest[..end])?, &rest[end..])
         }
     };
-    let value = behind.strip_prefix(b" ").unwrap_or(behind);
+
+    let value = remainder.strip_prefix(b" ").unwrap_or(remainder);
     let inner = value.trim_ascii();
     let value = match quotes::whole(inner) {
         Some(word) if inner.len() == value.len() => word,
@@ -148,7 +161,7 @@ fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
 }
 
 /// Parses `KEY`, `KEY...`, or `"FROM" "TO"`.
-fn keys(text: &[u8], verb: &[u8], rest: &[u8]) -> Result<Keys, String> {
+fn keys(text: &[u8], keyword: &[u8], rest: &[u8]) -> Result<Keys, String> {
     if let Some(first) = quotes::read(rest) {
         match first.rest.trim_ascii() {
             b"" => return Ok(Keys::One(first.word)),
@@ -160,20 +173,22 @@ fn keys(text: &[u8], verb: &[u8], rest: &[u8]) -> Result<Keys, String> {
             }
         }
     }
+
     let inner = rest.trim_ascii();
     if !quotes::opens(inner)
-        && let Some(blank) = inner.iter().position(u8::is_ascii_whitespace)
+        && let Some(space) = inner.iter().position(u8::is_ascii_whitespace)
     {
-        let verb = output::text(verb);
-        let from = quote(&inner[..blank]);
-        let to = quote(inner[blank..].trim_ascii());
+        let keyword = output::text(keyword);
+        let from = quote(&inner[..space]);
+        let to = quote(inner[space..].trim_ascii());
         return Err(format!(
-            "`{}` can be read in two ways: write `{verb} {}` for this one key, or `{verb} {from} {to}` for the keys from \
+            "`{}` is ambiguous: write `{keyword} {}` for this one key, or `{keyword} {from} {to}` for the keys from \
              {from} up to {to}, as etcdctl reads it",
             output::text(text),
             quote(rest)
         ));
     }
+
     Ok(match rest.strip_suffix(b"...") {
         Some(b"") => Keys::Prefix(Vec::new()),
         Some(prefix) => Keys::Prefix(word(text, "the key", prefix)?),
@@ -181,14 +196,14 @@ fn keys(text: &[u8], verb: &[u8], rest: &[u8]) -> Result<Keys, String> {
     })
 }
 
-/// Parses `part` of `text`: either one quoted word, or literal text with neither quotes nor blanks
-/// at its edges. Anything else is ambiguous and returns an error.
-fn word(text: &[u8], what: &str, part: &[u8]) -> Result<Vec<u8>, String> {
+/// Parses `part` of `text`: either one quoted word, or literal text with neither quotes nor
+/// whitespace at its edges. Anything else is ambiguous and returns an error.
+fn word(text: &[u8], label: &str, part: &[u8]) -> Result<Vec<u8>, String> {
     let inner = part.trim_ascii();
     match quotes::whole(inner) {
         Some(word) => Ok(word),
-        None if quotes::opens(inner) => Err(ambiguous(text, what, part, &bare(inner))),
-        None if inner.len() < part.len() => Err(ambiguous(text, what, part, inner)),
+        None if quotes::opens(inner) => Err(ambiguous(text, label, part, &bare(inner))),
+        None if inner.len() < part.len() => Err(ambiguous(text, label, part, inner)),
         None => Ok(part.to_vec()),
     }
 }
@@ -198,9 +213,9 @@ fn bare(text: &[u8]) -> Vec<u8> {
     text.trim_ascii().iter().copied().filter(|byte| *byte != text[0]).collect()
 }
 
-fn ambiguous(text: &[u8], what: &str, first: &[u8], second: &[u8]) -> String {
+fn ambiguous(text: &[u8], label: &str, first: &[u8], second: &[u8]) -> String {
     format!(
-        "`{}` can be read in two ways: {what} may be {} or {}; write the one that is meant in quotes, as here",
+        "`{}` is ambiguous: {label} may be {} or {}; use one of these quoted forms",
         output::text(text),
         quote(first),
         quote(second)
@@ -216,8 +231,8 @@ mod tests {
     }
 
     #[test]
-    fn compares_are_read_as_they_are_written() {
-        for (text, meant) in [
+    fn conditions_parse() {
+        for (text, expected) in [
             ("absent(a)", when::absent("a")),
             (r#"absent("a")"#, when::absent("a")),
             ("present('a b')", when::present("a b")),
@@ -232,16 +247,17 @@ mod tests {
             ("mod(a) < 7 ", when::changed("a", Is::Less, 7)),
             ("lease(a)=1f", when::lease("a", Is::Equal, 0x1f)),
         ] {
-            assert_eq!(compare(text.as_bytes()), Ok(meant), "{text}");
+            assert_eq!(compare(text.as_bytes()), Ok(expected), "{text}");
         }
+
         for text in ["", "a", "value(a)", "version(a)=x", "other(a)=1", "absent(a)=1", "value(a)~1"] {
-            assert!(compare(text.as_bytes()).unwrap_err().contains("is understood"), "{text}");
+            assert!(compare(text.as_bytes()).unwrap_err().contains("invalid condition"), "{text}");
         }
     }
 
     #[test]
-    fn operations_keep_what_they_are_given() {
-        for (text, meant) in [
+    fn operations_preserve_keys_and_values() {
+        for (text, expected) in [
             ("put a b", put("a", "b")),
             ("put a me too", put("a", "me too")),
             ("put a  two\nlines\n", put("a", " two\nlines\n")),
@@ -257,16 +273,17 @@ mod tests {
             (r#"del "a...""#, Ok(Operation::Delete(Keys::One("a...".into())))),
             (r#"get "a" "b""#, Ok(Operation::Get(Keys::Range("a".into(), "b".into())))),
         ] {
-            assert_eq!(operation(text.as_bytes()), meant, "{text}");
+            assert_eq!(operation(text.as_bytes()), expected, "{text}");
         }
+
         for text in ["", "put", "a b", "move a b"] {
-            assert!(operation(text.as_bytes()).unwrap_err().contains("is understood"), "{text}");
+            assert!(operation(text.as_bytes()).unwrap_err().contains("invalid operation"), "{text}");
         }
         assert!(operation(b"get --prefix a").unwrap_err().contains("get KEY..."));
     }
 
     #[test]
-    fn what_has_two_readings_is_refused_with_both() {
+    fn ambiguous_input_is_rejected_with_both_meanings() {
         for (text, first, second) in [
             (r#"put a "b" c"#, r#""\"b\" c""#, r#""b c""#),
             (r#"put a "b"#, r#""\"b""#, r#""b""#),
@@ -276,9 +293,13 @@ mod tests {
             ("del a b", r#""a b""#, r#""a" "b""#),
             (r#"del "a"b"#, r#""\"a\"b""#, r#""ab""#),
         ] {
-            let said = operation(text.as_bytes()).unwrap_err();
-            assert!(said.contains("two ways") && said.contains(first) && said.contains(second), "{said}");
+            let error = operation(text.as_bytes()).unwrap_err();
+            assert!(
+                error.contains("ambiguous") && error.contains(first) && error.contains(second),
+                "{error}"
+            );
         }
+
         for (text, first, second) in [
             ("absent( a )", r#"" a ""#, r#""a""#),
             (r#"absent("a"b)"#, r#""\"a\"b""#, r#""ab""#),
@@ -287,8 +308,11 @@ mod tests {
             ("value(a)==b", r#""=b""#, r#""b""#),
             ("value(a)=b)=c", r#""a""#, r#""a)=b""#),
         ] {
-            let said = compare(text.as_bytes()).unwrap_err();
-            assert!(said.contains("two ways") && said.contains(first) && said.contains(second), "{said}");
+            let error = compare(text.as_bytes()).unwrap_err();
+            assert!(
+                error.contains("ambiguous") && error.contains(first) && error.contains(second),
+                "{error}"
+            );
         }
     }
 }

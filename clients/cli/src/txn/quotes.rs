@@ -19,9 +19,10 @@ pub fn opens(text: &[u8]) -> bool {
 pub fn read(text: &[u8]) -> Option<Quoted<'_>> {
     let (&quote, mut rest) = text.split_first().filter(|_| opens(text))?;
     let mut word = Vec::new();
+
     loop {
-        let (&byte, behind) = rest.split_first()?;
-        rest = behind;
+        let (&byte, remainder) = rest.split_first()?;
+        rest = remainder;
         match byte {
             _ if byte == quote => return Some(Quoted { word, rest }),
             b'\\' if quote == b'"' => rest = unescape(rest, &mut word)?,
@@ -66,6 +67,7 @@ fn unescape<'a>(text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
         }
         _ => return None,
     };
+
     word.push(simple);
     Some(rest)
 }
@@ -91,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoted_words_are_read_as_go_reads_them() {
+    fn quoted_words_follow_go_syntax() {
         let cases: &[(&str, &[u8])] = &[
             (r#""a b""#, b"a b"),
             (r#"'a "b" \n'"#, br#"a "b" \n"#),
@@ -101,13 +103,14 @@ mod tests {
         for (text, word) in cases {
             assert_eq!(whole(text.as_bytes()).as_deref(), Some(*word), "{text}");
         }
+
         for text in ["", "a", r#""a"#, r#""a" b"#, r#""\q""#, r#""\400""#, r#""\x+1""#, r#""\ud800""#, "'"] {
             assert_eq!(whole(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
-    fn what_is_quoted_is_read_back() {
+    fn quoting_round_trips() {
         for bytes in [&b"a b"[..], b"\"'\\\n\x1b\x7f", b"\xff\"\\'\n", "ä\u{202e}".as_bytes(), b""] {
             assert_eq!(whole(quote(bytes).as_bytes()).as_deref(), Some(bytes));
         }

@@ -17,6 +17,7 @@ async fn counted(server: String) -> (String, Arc<AtomicUsize>) {
     let address = listener.local_addr().unwrap().to_string();
     let count = Arc::new(AtomicUsize::new(0));
     let connections = count.clone();
+
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             connections.fetch_add(1, Ordering::SeqCst);
@@ -29,15 +30,17 @@ async fn counted(server: String) -> (String, Arc<AtomicUsize>) {
 
 /// etcd closes a connection on the third ping without an active call.
 #[tokio::test]
-async fn an_idle_connection_is_left_in_peace_and_kept() {
+async fn idle_connection_to_etcd_stays_open() {
     for version in [OLD, NEW] {
         let home = tempfile::tempdir().unwrap();
         let etcd = Etcd::start(version, home.path());
         let (address, connections) = counted(etcd.endpoint()).await;
         let options = Options { ping_interval: Duration::from_millis(300), ..Options::default() };
         let client = Client::with_options(&address, options).unwrap();
+
         client.kv().put("k", "v").await.unwrap();
         tokio::time::sleep(Duration::from_secs(3)).await;
+
         assert_eq!(client.kv().get("k").await.unwrap().first().unwrap().value, "v");
         assert_eq!(connections.load(Ordering::SeqCst), 1, "{version:?} ended the first connection");
     }

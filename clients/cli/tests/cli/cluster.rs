@@ -8,21 +8,22 @@ use crate::fixture;
 use crate::fixture::{Client, Cluster, free_ports};
 
 #[tokio::test]
-async fn a_member_serves_until_the_runner_is_told_to_stop_and_keeps_its_data() {
+async fn local_cluster_keeps_data_across_restarts() {
     let home = tempfile::tempdir().unwrap();
     let port = free_ports(1);
     let cluster = Cluster::serving(home.path(), 1, port);
     assert!(cluster.printed.iter().any(|line| line.starts_with("m1 | ")), "{:?}", cluster.printed);
     Client::to(&cluster.endpoint(0)).put("kept", "for the next time", 0).await;
     cluster.stop();
-    let again = Cluster::serving(home.path(), 1, port);
-    assert_eq!(Client::to(&again.endpoint(0)).everything().await.count, 1);
-    again.stop();
+
+    let restarted = Cluster::serving(home.path(), 1, port);
+    assert_eq!(Client::to(&restarted.endpoint(0)).everything().await.count, 1);
+    restarted.stop();
 }
 
 /// Members that look for each other at the wrong addresses would wait forever.
 #[tokio::test]
-async fn data_of_another_cluster_is_not_started_in_vain() {
+async fn local_cluster_rejects_data_of_another_cluster() {
     let home = tempfile::tempdir().unwrap();
     let port = free_ports(3);
     Cluster::serving(home.path(), 1, port).stop();
@@ -32,20 +33,23 @@ async fn data_of_another_cluster_is_not_started_in_vain() {
         let dir = dir.to_str().unwrap();
         fixture::refused(&["cluster", "--dir", dir, "--members", &members, "--client-port", &port])
     };
+
     for (members, other_port) in [(3, port), (1, port + 1)] {
-        let (code, complaint) = refused(home.path(), members, other_port);
-        let way_out = format!("--members 1 --client-port {port}`");
-        assert!(code == 1 && complaint.contains(&way_out), "{code}: {complaint}");
+        let (code, stderr) = refused(home.path(), members, other_port);
+        let hint = format!("--members 1 --client-port {port}`");
+        assert!(code == 1 && stderr.contains(&hint), "{code}: {stderr}");
     }
-    let (code, complaint) = refused(&home.path().join("m1"), 3, port);
-    assert!(code == 1 && complaint.contains("tenured --data-dir"), "{code}: {complaint}");
+
+    let (code, stderr) = refused(&home.path().join("m1"), 3, port);
+    assert!(code == 1 && stderr.contains("tenured --data-dir"), "{code}: {stderr}");
 }
 
 #[test]
-fn a_taken_port_is_said_before_anything_starts() {
+fn local_cluster_fails_early_on_a_used_port() {
     let home = tempfile::tempdir().unwrap();
     let port = free_ports(2);
     let _taken = TcpListener::bind(("127.0.0.1", port + 11)).unwrap();
+
     let cluster = Cluster::start(&home.path().join("data"), 2, port);
     assert_eq!(cluster.end(), 1);
     assert!(!home.path().join("data").exists());

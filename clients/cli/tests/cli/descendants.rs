@@ -42,11 +42,11 @@ impl Job {
     }
 
     /// Runs the job through `tenure` with these arguments, and returns once all its workers run.
-    fn start(&self, pids: &str, words: &[&str]) -> Running {
+    fn start(&self, pids: &str, args: &[&str]) -> Running {
         let script = self.path("job.sh");
         let pids = self.path(pids);
         let command = ["--endpoints", &self.at, "--", "sh", script.to_str().unwrap(), pids.to_str().unwrap()];
-        let running = Running::start(&[words, &command[..]].concat());
+        let running = Running::start(&[args, &command[..]].concat());
         until("all workers run", || workers(&pids).len() == 3);
         running
     }
@@ -56,13 +56,13 @@ impl Job {
     }
 
     /// Starts a successor whose command fails if one of the job's workers still exists.
-    fn successor(&self, pids: &str, words: &[&str]) -> Running {
+    fn successor(&self, pids: &str, args: &[&str]) -> Running {
         let check = format!(
             "for pid in $(cat {}); do test -e /proc/$pid && exit 1; done; true",
             self.path(pids).display()
         );
         Running::start(
-            &[words, &["--wait", "100s", "--endpoints", &self.at, "--", "sh", "-c", &check]].concat(),
+            &[args, &["--wait", "100s", "--endpoints", &self.at, "--", "sh", "-c", &check]].concat(),
         )
     }
 
@@ -83,18 +83,19 @@ fn runs(pid: Pid) -> bool {
 }
 
 #[test]
-fn all_end_when_tenure_is_killed() {
+fn descendants_exit_when_tenure_is_killed() {
     let job = Job::new();
-    for words in [
+    for args in [
         &["lock", "killed"][..],
         &["sem", "killed-permits", "--capacity", "1"],
         &["elect", "killed-lead"],
         &["register", "killed-service", "--port", "80"],
     ] {
-        let running = job.start(words[1], words);
+        let running = job.start(args[1], args);
         running.signal(Signal::KILL);
-        until("nobody is left", || job.ended(words[1]));
+        until("all workers have exited", || job.ended(args[1]));
     }
+
     // The supervisor and the command are killed at the same moment.
     let running = job.start("supervisor", &["lock", "supervisor"]);
     let parent = running.pid().as_raw_nonzero().to_string();
@@ -105,14 +106,16 @@ fn all_end_when_tenure_is_killed() {
 }
 
 #[test]
-fn the_next_holder_finds_nobody_of_the_last() {
+fn descendants_exit_before_the_next_holder_starts() {
     let job = Job::new();
     let pids = job.path("paused");
-    let look = format!("while read pid; do kill -0 $pid && echo $pid runs; done < {}; true", pids.display());
+    let list_survivors =
+        format!("while read pid; do kill -0 $pid && echo $pid runs; done < {}; true", pids.display());
     let running = job.start("paused", &["lock", "paused"]);
+
     // While it is stopped, it can neither renew its session nor stop its command.
     running.signal(Signal::STOP);
-    assert_eq!(must(&["lock", "paused", "--endpoints", &job.at, "--", "sh", "-c", &look]), "");
+    assert_eq!(must(&["lock", "paused", "--endpoints", &job.at, "--", "sh", "-c", &list_survivors]), "");
     running.signal(Signal::CONT);
     assert_eq!(running.code(), 76);
 
@@ -133,7 +136,8 @@ fn revocation_is_acknowledged_after_all_descendants_are_dead() {
     let job = Job::new();
     let leader = job.start("term", &["elect", "term", "--id", "a", "--ttl", "10m"]);
     let successor = job.successor("term", &["elect", "term", "--id", "b"]);
-    until("the successor stands", || job.show("term")["election"]["candidates"][0] == "b");
+    until("the successor is a candidate", || job.show("term")["election"]["candidates"][0] == "b");
+
     must(&["transfer", "term", "--to", "b", "--deadline", "1s", "--force", "--endpoints", &job.at]);
     assert_eq!((leader.code(), successor.code()), (76, 0));
 
@@ -148,7 +152,7 @@ fn revocation_is_acknowledged_after_all_descendants_are_dead() {
 #[test]
 fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
     let job = Job::new();
-    let run = |words: &[&str]| tenure(&[&words[..1], &["--endpoints", &job.at], &words[1..]].concat());
+    let run = |args: &[&str]| tenure(&[&args[..1], &["--endpoints", &job.at], &args[1..]].concat());
     let holder = job.start("x", &["lock", "x", "--ttl", "10m"]);
     holder.signal(Signal::STOP);
 
@@ -159,8 +163,8 @@ fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
     assert_eq!(run(&["lock", "x", "--try", "--", "true"]).status.code(), Some(75));
 
     let process = format!(":{}", holder.pid().as_raw_nonzero());
-    for words in [["why", "x"], ["show", "x"], ["ls", "locks"]] {
-        let text = String::from_utf8(run(&words).stdout).unwrap();
+    for args in [["why", "x"], ["show", "x"], ["ls", "locks"]] {
+        let text = String::from_utf8(run(&args).stdout).unwrap();
         assert!(text.contains("revoked") && text.contains(&process), "{text}");
     }
 
@@ -170,7 +174,7 @@ fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
 }
 
 #[test]
-fn what_a_command_leaves_in_the_background_may_finish_and_is_then_stopped() {
+fn background_processes_stop_after_a_grace_period() {
     let job = Job::new();
     let pids = job.path("left");
     let written = job.path("written");
@@ -179,17 +183,18 @@ fn what_a_command_leaves_in_the_background_may_finish_and_is_then_stopped() {
         pids.display(),
         written.display()
     );
-    let words = |flags: &[&'static str]| {
-        let words = [&["lock", "x", "--endpoints", &job.at], flags, &["--", "sh", "-c", &script]].concat();
-        tenure(&words)
+    let run_lock = |flags: &[&'static str]| {
+        let run_lock = [&["lock", "x", "--endpoints", &job.at], flags, &["--", "sh", "-c", &script]].concat();
+        tenure(&run_lock)
     };
-    let output = words(&[]);
-    let complaint = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success() && complaint.contains("sleep ("), "{complaint}");
-    assert!(job.ended("left"));
-    assert_eq!(std::fs::read_to_string(&written).unwrap(), "done\n", "it needed a moment more");
 
-    assert!(words(&["--keep-background"]).status.success());
+    let output = run_lock(&[]);
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() && stderr.contains("sleep ("), "{stderr}");
+    assert!(job.ended("left"));
+    assert_eq!(std::fs::read_to_string(&written).unwrap(), "done\n", "the grace period was too short");
+
+    assert!(run_lock(&["--keep-background"]).status.success());
     let daemon = workers(&pids)[0];
     assert!(runs(daemon));
     kill_process(daemon, Signal::KILL).unwrap();
@@ -207,16 +212,17 @@ impl Terminal {
         let mut command = Command::new("script");
         command.args(["-qec", "bash --norc --noprofile -i", "/dev/null"]).env("PS1", "$ ");
         let mut script = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let shown = Arc::new(Mutex::new(String::new()));
+
+        let transcript = Arc::new(Mutex::new(String::new()));
         let mut output = script.stdout.take().unwrap();
-        let screen = shown.clone();
+        let screen = transcript.clone();
         std::thread::spawn(move || {
             let mut bytes = [0; 1024];
             while let Ok(count @ 1..) = output.read(&mut bytes) {
                 screen.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
             }
         });
-        Terminal { script, shown }
+        Terminal { script, shown: transcript }
     }
 
     fn type_in(&mut self, keys: &str) {
@@ -237,20 +243,25 @@ impl Drop for Terminal {
 }
 
 #[test]
-fn at_a_terminal_a_command_is_read_suspended_continued_and_interrupted_as_usual() {
+fn terminal_input_and_job_control_reach_the_command() {
     let job = Job::new();
     let mut terminal = Terminal::open();
     // The command's output must differ from the typed text, because the terminal echoes that.
     let lock = format!("{} lock t --ttl 60s --endpoints {} -- sh -c ", env!("CARGO_BIN_EXE_tenure"), job.at);
+
     terminal
         .type_in(&format!("{lock} 'echo as\"\"k; read word; echo got:$word; sleep 1000'; echo code:$?\n"));
     terminal.shows("ask\r\n");
     terminal.type_in("blue\n");
     terminal.shows("got:blue");
+
     terminal.type_in("\x1a");
     terminal.shows("Stopped");
     terminal.type_in("jobs; fg; echo code:$?\n");
-    until("it runs in the foreground", || terminal.shown.lock().unwrap().matches("sleep 1000").count() >= 4);
+    until("the command runs in the foreground", || {
+        terminal.shown.lock().unwrap().matches("sleep 1000").count() >= 4
+    });
+
     terminal.type_in("\x03");
     terminal.shows("code:130");
     job.cluster.stop();

@@ -11,70 +11,76 @@ use tenure_proto::etcdserverpb::AlarmRequest;
 use crate::fixture::running::{Running, until};
 use crate::fixture::{Client, Cluster, free_ports, must, refused, tenure};
 
-/// All verbs that run a command.
+/// All subcommands that run a command.
 const VERBS: [&[&str]; 4] =
     [&["lock", "x"], &["sem", "y", "--capacity", "2"], &["elect", "z"], &["register", "s", "--port", "1"]];
 
-/// Runs a command through all verbs at once. Returns their exit codes and error messages. Panics if
-/// the command was run.
+/// Runs a command through all subcommands at once. Returns their exit codes and error messages.
+/// Panics if the command was run.
 fn not_run(endpoints: &str, command: &str) -> Vec<(i32, String)> {
     let home = tempfile::tempdir().unwrap();
-    let witness = home.path().join("was-run");
-    let script = format!("touch {}; {command}", witness.display());
-    let start = |verb: &&[&str]| {
+    let marker = home.path().join("was-run");
+    let script = format!("touch {}; {command}", marker.display());
+    let start = |subcommand: &&[&str]| {
         let mut tenure = Command::new(env!("CARGO_BIN_EXE_tenure"));
-        tenure.args(*verb).args(["--endpoints", endpoints, "--", "sh", "-c", &script]).stdin(Stdio::null());
+        tenure
+            .args(*subcommand)
+            .args(["--endpoints", endpoints, "--", "sh", "-c", &script])
+            .stdin(Stdio::null());
         tenure.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
+
     let started: Vec<_> = VERBS.iter().map(start).collect();
-    let ended = started.into_iter().map(|tenure| tenure.wait_with_output().unwrap());
-    let ended =
-        ended.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap()));
-    let ended = ended.collect();
-    assert!(!witness.exists(), "{ended:?}");
-    ended
+    let results = started.into_iter().map(|tenure| tenure.wait_with_output().unwrap());
+    let results =
+        results.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap()));
+    let results = results.collect();
+    assert!(!marker.exists(), "{results:?}");
+    results
 }
 
 #[test]
-fn without_a_quorum_nothing_is_run_and_members_are_counted() {
+fn lost_quorum_exits_77_and_reports_reachable_members() {
     let home = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::serving(home.path(), 3, free_ports(3));
     cluster.kill(1);
     cluster.kill(2);
+
     // One address is enough to find the other members.
-    for (code, complaint) in not_run(&cluster.endpoint(0), "true") {
-        assert!(code == 77 && complaint.contains("no leader: 1 of 3 members answers"), "{code}: {complaint}");
+    for (code, stderr) in not_run(&cluster.endpoint(0), "true") {
+        assert!(code == 77 && stderr.contains("no leader: 1 of 3 members reachable"), "{code}: {stderr}");
     }
-    let (_, complaint) = refused(&["get", "k", "--endpoints", &cluster.endpoint(0)]);
-    assert!(complaint.contains("no leader: 1 of 3 members answers"), "{complaint}");
+
+    let (_, stderr) = refused(&["get", "k", "--endpoints", &cluster.endpoint(0)]);
+    assert!(stderr.contains("no leader: 1 of 3 members reachable"), "{stderr}");
     cluster.stop();
 }
 
 #[test]
-fn without_a_server_it_is_soon_said_how_to_start_one() {
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
+fn unreachable_server_fails_fast_with_a_hint() {
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
     let start = Instant::now();
-    let (code, complaint) = refused(&["get", "k", "--endpoints", &nobody]);
+    let (code, stderr) = refused(&["get", "k", "--endpoints", &unreachable]);
+
     // It should take half a second. The limit only has to be below the 10 s that a call may take
     // otherwise.
     assert!(start.elapsed() < Duration::from_secs(8));
-    assert!(
-        code == 3 && complaint.contains(&nobody) && complaint.contains("`tenured`"),
-        "{code}: {complaint}"
-    );
-    for (code, complaint) in not_run(&nobody, "true") {
-        assert!(code == 77 && complaint.contains("`tenured`"), "{code}: {complaint}");
+    assert!(code == 3 && stderr.contains(&unreachable) && stderr.contains("`tenured`"), "{code}: {stderr}");
+
+    for (code, stderr) in not_run(&unreachable, "true") {
+        assert!(code == 77 && stderr.contains("`tenured`"), "{code}: {stderr}");
     }
-    let words = ["snapshot", "save", "/dev/null", "--endpoints", &nobody];
-    assert!(refused(&words).1.contains("`tenured`"));
+    let args = ["snapshot", "save", "/dev/null", "--endpoints", &unreachable];
+    assert!(refused(&args).1.contains("`tenured`"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_is_refused_was_not_run() {
+async fn rejected_commands_have_distinct_exit_codes() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let code = |words: &[&str]| refused(&[words, &["--endpoints", &at, "--", "true"]].concat()).0;
+    let endpoint = cluster.endpoint(0);
+    let code = |args: &[&str]| refused(&[args, &["--endpoints", &endpoint, "--", "true"]].concat()).0;
+
     assert_eq!(code(&["lock", ""]), 77);
     assert_eq!(code(&["sem", "s", "--capacity", "1", "--permits", "2"]), 77);
     assert_eq!(code(&["lock", "x", "--no-such-flag"]), 2);
@@ -83,43 +89,46 @@ async fn whatever_is_refused_was_not_run() {
     let file = home.path().join("no-program");
     std::fs::write(&file, "").unwrap();
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
-    for verb in VERBS {
-        let words = |program: &str| [verb, &["--endpoints", &at, "--", program]].concat().join("\n");
-        let code = |program| refused(&words(program).split('\n').collect::<Vec<_>>()).0;
-        assert_eq!((code(file.to_str().unwrap()), code("no-such-program")), (126, 127), "{verb:?}");
+    for subcommand in VERBS {
+        let args =
+            |program: &str| [subcommand, &["--endpoints", &endpoint, "--", program]].concat().join("\n");
+        let code = |program| refused(&args(program).split('\n').collect::<Vec<_>>()).0;
+        assert_eq!((code(file.to_str().unwrap()), code("no-such-program")), (126, 127), "{subcommand:?}");
     }
 
-    let words = ["register", "s", "--port", "1", "--endpoints", &at, "--", "sleep", "1000"];
-    let registered = Running::start(&words);
-    until("it is registered", || tenure(&["show", "s", "--endpoints", &at]).status.success());
-    assert_eq!(refused(&words).0, 75);
+    let args = ["register", "s", "--port", "1", "--endpoints", &endpoint, "--", "sleep", "1000"];
+    let registered = Running::start(&args);
+    until("the instance is registered", || tenure(&["show", "s", "--endpoints", &endpoint]).status.success());
+    assert_eq!(refused(&args).0, 75);
     registered.signal(Signal::TERM);
     assert_eq!(registered.code(), 128 + 15);
 
     // Raise the alarm that a server raises when its quota is used up.
-    let full = AlarmRequest { action: 1, member_id: 0, alarm: 1 };
-    Client::to(&at).maintenance.alarm(full).await.unwrap();
-    for (code, complaint) in not_run(&at, "true") {
-        assert!(code == 77 && complaint.contains("quota"), "{code}: {complaint}");
+    let alarm = AlarmRequest { action: 1, member_id: 0, alarm: 1 };
+    Client::to(&endpoint).maintenance.alarm(alarm).await.unwrap();
+    for (code, stderr) in not_run(&endpoint, "true") {
+        assert!(code == 77 && stderr.contains("quota"), "{code}: {stderr}");
     }
     cluster.stop();
 }
 
 #[test]
-fn addresses_are_taken_as_people_write_them() {
+fn endpoints_are_normalized() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    for written in [format!(" http://{at}/ "), format!("{at} ,"), format!("HTTP://{at}")] {
-        must(&["put", "k", "v", "--endpoints", &written]);
-        let told = ["lock", "x", "--endpoints", &written, "--", "sh", "-c", "echo $TENURE_ENDPOINTS"];
-        assert_eq!(must(&told).trim(), at);
+    let endpoint = cluster.endpoint(0);
+
+    for spelling in [format!(" http://{endpoint}/ "), format!("{endpoint} ,"), format!("HTTP://{endpoint}")] {
+        must(&["put", "k", "v", "--endpoints", &spelling]);
+        let print_endpoints =
+            ["lock", "x", "--endpoints", &spelling, "--", "sh", "-c", "echo $TENURE_ENDPOINTS"];
+        assert_eq!(must(&print_endpoints).trim(), endpoint);
     }
     cluster.stop();
 }
 
 #[test]
-fn the_codes_are_documented() {
+fn help_lists_all_exit_codes() {
     let help = must(&["--help"]);
     for code in [0, 1, 2, 3, 4, 75, 76, 77, 126, 127] {
         assert!(
@@ -127,8 +136,9 @@ fn the_codes_are_documented() {
             "{code} is missing:\n{help}"
         );
     }
-    for verb in ["lock", "elect", "register"] {
-        let help = must(&[verb, "--help"]);
+
+    for subcommand in ["lock", "elect", "register"] {
+        let help = must(&[subcommand, "--help"]);
         assert!(["75", "76", "77", "126", "127"].iter().all(|code| help.contains(code)), "{help}");
     }
 }

@@ -24,9 +24,9 @@ fn both(release: tenure_harness::Etcd) -> (TempDir, Etcd, Cluster, Client, Clien
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(release, &home.path().join("etcd"));
     let tenure = tenure_in(home.path());
-    let old = etcd.client();
-    let new = Client::to(&tenure.endpoint(0));
-    (home, etcd, tenure, old, new)
+    let etcd_client = etcd.client();
+    let tenure_client = Client::to(&tenure.endpoint(0));
+    (home, etcd, tenure, etcd_client, tenure_client)
 }
 
 fn tenure_in(home: &Path) -> Cluster {
@@ -38,8 +38,8 @@ async fn grant(client: &mut Client, id: i64, ttl: i64) -> i64 {
 }
 
 async fn left(client: &mut Client, id: i64) -> LeaseTimeToLiveResponse {
-    let ask = LeaseTimeToLiveRequest { id, keys: true };
-    client.lease.lease_time_to_live(ask).await.unwrap().into_inner()
+    let request = LeaseTimeToLiveRequest { id, keys: true };
+    client.lease.lease_time_to_live(request).await.unwrap().into_inner()
 }
 
 /// Fills an etcd with all kinds of data: many keys, history, deletions, binary data, empty and very
@@ -47,6 +47,7 @@ async fn left(client: &mut Client, id: i64) -> LeaseTimeToLiveResponse {
 async fn fill(client: &mut Client) -> i64 {
     let lease = grant(client, 0x1234_5678, 600).await;
     grant(client, 77, 900).await;
+
     for number in 0..400 {
         client.put(&format!("app/{:03}", number % 300), &format!("value {number}"), 0).await;
     }
@@ -54,6 +55,7 @@ async fn fill(client: &mut Client) -> i64 {
     client.put("app/again", "", 0).await;
     client.delete("app/again").await;
     client.put("app/again", "there", 0).await;
+
     client.put("empty", "", 0).await;
     client.put("large", &"x".repeat(1_400_000), 0).await;
     let put =
@@ -72,44 +74,43 @@ async fn contents(client: &mut Client) -> Vec<(Vec<u8>, Vec<u8>, bool)> {
 
 /// Checks that all copied keys are newer than the source, and that its watches cannot resume.
 async fn assert_revisions_rose(source: &mut Client, target: &mut Client) {
-    let former = source.everything().await.header.unwrap().revision;
-    assert!(target.everything().await.kvs.iter().all(|pair| pair.create_revision > former));
-    target.assert_watch_is_compacted(former + 1).await;
+    let source_revision = source.everything().await.header.unwrap().revision;
+    assert!(target.everything().await.kvs.iter().all(|pair| pair.create_revision > source_revision));
+    target.assert_watch_is_compacted(source_revision + 1).await;
 }
 
 #[tokio::test]
-async fn a_running_etcd_is_copied_and_the_second_run_brings_the_difference() {
+async fn migration_copies_etcd_and_rerun_syncs_differences() {
     for version in [OLD, NEW] {
-        let (_home, etcd, tenure, mut old, mut new) = both(version);
-        let lease = fill(&mut old).await;
-        let words = ["migrate", "--from", &etcd.endpoint(), "--to", &tenure.endpoint(0)];
-        let once = |more: &'static [&'static str]| [&words[..], &["--once"], more].concat();
-        let said = must(&once(&[]));
-        assert!(said.contains("both sides agree") && said.contains("305 keys"), "{said}");
-        assert_eq!(contents(&mut new).await, contents(&mut old).await);
-        assert_revisions_rose(&mut old, &mut new).await;
-        let there = left(&mut new, lease).await;
-        assert!(there.granted_ttl == 600 && there.ttl > 500 && there.keys.len() == 2, "{there:?}");
-        assert!(left(&mut new, 77).await.ttl > 800, "a lease without keys");
+        let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(version);
+        let lease = fill(&mut etcd_client).await;
+        let args = ["migrate", "--from", &etcd.endpoint(), "--to", &tenure.endpoint(0)];
+        let once = |more: &'static [&'static str]| [&args[..], &["--once"], more].concat();
+
+        let stdout = must(&once(&[]));
+        assert!(stdout.contains("both sides agree") && stdout.contains("305 keys"), "{stdout}");
+        assert_eq!(contents(&mut tenure_client).await, contents(&mut etcd_client).await);
+        assert_revisions_rose(&mut etcd_client, &mut tenure_client).await;
+        let copied = left(&mut tenure_client, lease).await;
+        assert!(copied.granted_ttl == 600 && copied.ttl > 500 && copied.keys.len() == 2, "{copied:?}");
+        assert!(left(&mut tenure_client, 77).await.ttl > 800, "a lease without keys");
 
         // The target already matches, so neither `--again` nor `--keep-others` is needed.
         assert!(must(&once(&[])).contains("written 0, removed 0"));
-        old.put("app/001", "changed", 0).await;
-        old.put("app/new", "new", lease).await;
-        old.delete("app/002").await;
-        let (code, complaint) = refused(&once(&[]));
-        assert!(
-            code == 1 && complaint.contains("1 keys that the source does not have and 1 with"),
-            "{complaint}"
-        );
-        let said = must(&once(&["--again"]));
-        assert!(said.contains("written 2, removed 1") && said.contains("both sides agree"), "{said}");
-        assert_eq!(contents(&mut new).await, contents(&mut old).await);
 
-        new.put("mine", "stays", 0).await;
-        old.put("app/003", "changed", 0).await;
+        etcd_client.put("app/001", "changed", 0).await;
+        etcd_client.put("app/new", "new", lease).await;
+        etcd_client.delete("app/002").await;
+        let (code, stderr) = refused(&once(&[]));
+        assert!(code == 1 && stderr.contains("1 keys that the source does not have and 1 with"), "{stderr}");
+        let stdout = must(&once(&["--again"]));
+        assert!(stdout.contains("written 2, removed 1") && stdout.contains("both sides agree"), "{stdout}");
+        assert_eq!(contents(&mut tenure_client).await, contents(&mut etcd_client).await);
+
+        tenure_client.put("mine", "stays", 0).await;
+        etcd_client.put("app/003", "changed", 0).await;
         assert!(must(&once(&["--keep-others"])).contains("written 1, removed 0"));
-        assert_eq!(contents(&mut new).await.len(), contents(&mut old).await.len() + 1);
+        assert_eq!(contents(&mut tenure_client).await.len(), contents(&mut etcd_client).await.len() + 1);
         tenure.stop();
     }
 }
@@ -119,22 +120,22 @@ const SHORT_S: i64 = 8;
 
 async fn renew(mut client: Client, id: i64) {
     loop {
-        let ask = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
-        client.lease.lease_keep_alive(ask).await.unwrap().into_inner().message().await.unwrap();
+        let request = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
+        client.lease.lease_keep_alive(request).await.unwrap().into_inner().message().await.unwrap();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
 /// Starts `tenure migrate` in the background.
-fn following(words: &[&str]) -> Child {
+fn following(args: &[&str]) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(words).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-async fn until<F: AsyncFnMut() -> bool>(what: &str, mut holds: F) {
+async fn until<F: AsyncFnMut() -> bool>(description: &str, mut condition: F) {
     let deadline = Instant::now() + BOUND;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -145,86 +146,96 @@ async fn value(client: &mut Client, key: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn what_happens_after_the_copy_follows_until_cut_over() {
-    let (_home, etcd, tenure, mut old, mut new) = both(NEW);
-    fill(&mut old).await;
+async fn migration_replicates_changes_until_cutover() {
+    let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(NEW);
+    fill(&mut etcd_client).await;
     // A lease that the target uses itself.
-    grant(&mut new, 77, 600).await;
-    new.put("/elsewhere", "", 77).await;
-    let short = grant(&mut old, 0, SHORT_S).await;
+    grant(&mut tenure_client, 77, 600).await;
+    tenure_client.put("/elsewhere", "", 77).await;
+    let short = grant(&mut etcd_client, 0, SHORT_S).await;
     let renewing = tokio::spawn(renew(etcd.client(), short));
-    old.put("short", "is renewed", short).await;
-    old.put("taken", "by an id that is not free", 77).await;
+    etcd_client.put("short", "is renewed", short).await;
+    etcd_client.put("taken", "by an id that is not free", 77).await;
+
     let child =
         following(&["migrate", "--from", &etcd.endpoint(), "--to", &tenure.endpoint(0), "--keep-others"]);
-    until("the copy", async || value(&mut new, "taken").await.is_some()).await;
+    until("the copy", async || value(&mut tenure_client, "taken").await.is_some()).await;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let mut revision = 0;
     let mut number = 0;
     // Longer than the short lease's TTL, so it survives only if it is renewed on both sides.
-    while began.elapsed() < Duration::from_secs(SHORT_S.unsigned_abs() + 2) {
-        revision = old.put(&format!("live/{}", number % 7), &format!("{number}"), 0).await;
-        old.delete(&format!("app/{number:03}")).await;
+    while started.elapsed() < Duration::from_secs(SHORT_S.unsigned_abs() + 2) {
+        revision = etcd_client.put(&format!("live/{}", number % 7), &format!("{number}"), 0).await;
+        etcd_client.delete(&format!("app/{number:03}")).await;
         number += 1;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(value(&mut old, "short").await.is_some() && value(&mut new, "short").await.is_some());
+    assert!(
+        value(&mut etcd_client, "short").await.is_some()
+            && value(&mut tenure_client, "short").await.is_some()
+    );
+
     let compact = CompactionRequest { revision, physical: true };
-    old.kv.compact(compact).await.unwrap();
-    let last = grant(&mut old, 0, 100).await;
-    old.put("last", "before the cut", last).await;
+    etcd_client.kv.compact(compact).await.unwrap();
+    let last = grant(&mut etcd_client, 0, 100).await;
+    etcd_client.put("last", "before the cut", last).await;
+
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    let warned = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success() && said.contains("both sides agree"), "{said}{warned}");
-    assert!(warned.contains("lease 4d of its own"), "{warned}");
-    let mut there = contents(&mut new).await;
-    there.retain(|(key, ..)| key != b"/elsewhere");
-    assert_eq!(there, contents(&mut old).await);
-    assert_eq!(left(&mut new, last).await.granted_ttl, 100);
-    assert_eq!(left(&mut new, 77).await.keys.len(), 1, "it has its own key only");
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+
+    assert!(output.status.success() && stdout.contains("both sides agree"), "{stdout}{stderr}");
+    assert!(stderr.contains("lease ID 4d is already in use"), "{stderr}");
+    let mut copied = contents(&mut tenure_client).await;
+    copied.retain(|(key, ..)| key != b"/elsewhere");
+    assert_eq!(copied, contents(&mut etcd_client).await);
+    assert_eq!(left(&mut tenure_client, last).await.granted_ttl, 100);
+    assert_eq!(left(&mut tenure_client, 77).await.keys.len(), 1, "it has its own key only");
     renewing.abort();
     tenure.stop();
 }
 
 #[tokio::test]
-async fn the_way_back_is_the_same() {
-    let (_home, etcd, tenure, mut old, mut new) = both(NEW);
-    let lease = fill(&mut new).await;
+async fn migration_copies_back_to_etcd() {
+    let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(NEW);
+    let lease = fill(&mut tenure_client).await;
     let back = ["migrate", "--from", &tenure.endpoint(0), "--to", &etcd.endpoint()];
-    let said = must(&[&back[..], &["--prefix", "held/", "--once"]].concat());
-    assert!(said.contains("2 keys"), "{said}");
-    assert_eq!(contents(&mut old).await.len(), 2);
-    let said = must(&[&back[..], &["--until-caught-up"]].concat());
-    assert!(said.contains("both sides agree"), "{said}");
-    assert_eq!(contents(&mut old).await, contents(&mut new).await);
-    assert_eq!(left(&mut old, lease).await.keys.len(), 2);
+
+    let stdout = must(&[&back[..], &["--prefix", "held/", "--once"]].concat());
+    assert!(stdout.contains("2 keys"), "{stdout}");
+    assert_eq!(contents(&mut etcd_client).await.len(), 2);
+
+    let stdout = must(&[&back[..], &["--until-caught-up"]].concat());
+    assert!(stdout.contains("both sides agree"), "{stdout}");
+    assert_eq!(contents(&mut etcd_client).await, contents(&mut tenure_client).await);
+    assert_eq!(left(&mut etcd_client, lease).await.keys.len(), 2);
     let warning = String::from_utf8(fixture::tenure(&[&back[..], &["--once"]].concat()).stderr).unwrap();
     assert_eq!(warning.matches("fencing tokens may go backwards").count(), 1, "{warning}");
 
-    let (code, complaint) = refused(&["migrate", "--from", &etcd.endpoint(), "--to", &etcd.endpoint()]);
-    assert!(code == 1 && complaint.contains("both source and target"), "{complaint}");
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
-    let (code, complaint) = refused(&["migrate", "--from", &nobody, "--to", &etcd.endpoint()]);
-    assert!(code == 3 && complaint.contains("no member of the source"), "{complaint}");
+    let (code, stderr) = refused(&["migrate", "--from", &etcd.endpoint(), "--to", &etcd.endpoint()]);
+    assert!(code == 1 && stderr.contains("both source and target"), "{stderr}");
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
+    let (code, stderr) = refused(&["migrate", "--from", &unreachable, "--to", &etcd.endpoint()]);
+    assert!(code == 3 && stderr.contains("no member of the source"), "{stderr}");
     tenure.stop();
 }
 
 #[tokio::test]
-async fn a_snapshot_file_is_copied_and_a_damaged_one_is_refused() {
+async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
     for version in [OLD, NEW] {
         let home = tempfile::tempdir().unwrap();
         let etcd = Etcd::start(version, &home.path().join("etcd"));
-        let mut old = etcd.client();
-        let lease = fill(&mut old).await;
+        let mut etcd_client = etcd.client();
+        let lease = fill(&mut etcd_client).await;
         let compact = CompactionRequest { revision: 200, physical: true };
-        old.kv.compact(compact).await.unwrap();
+        etcd_client.kv.compact(compact).await.unwrap();
         let file = home.path().join("backup.db");
         etcd.etcdctl(&["snapshot", "save", text(&file)]);
-        let saved = contents(&mut old).await;
-        old.put("after", "the snapshot", 0).await;
+        let saved = contents(&mut etcd_client).await;
+        etcd_client.put("after", "the snapshot", 0).await;
+
         let mut files = vec![file.clone()];
         if version == NEW {
             // `etcdutl snapshot restore` creates a database without a checksum.
@@ -234,17 +245,18 @@ async fn a_snapshot_file_is_copied_and_a_damaged_one_is_refused() {
             assert!(restore.output().unwrap().status.success());
             files.push(dir.join("member/snap/db"));
         }
+
         for (number, file) in files.iter().enumerate() {
             let tenure = tenure_in(&home.path().join(number.to_string()));
-            let mut new = Client::to(&tenure.endpoint(0));
-            let words = ["migrate", "--from-snapshot", text(file), "--to", &tenure.endpoint(0)];
-            let said = must(&words);
-            assert!(said.contains("both sides agree") && said.contains("305 keys"), "{said}");
-            assert_eq!(contents(&mut new).await, saved);
-            assert_revisions_rose(&mut old, &mut new).await;
-            let there = left(&mut new, lease).await;
-            assert!(there.ttl > 500 && there.keys.len() == 2, "{there:?}");
-            assert!(must(&words).contains("written 0, removed 0"), "twice is once");
+            let mut tenure_client = Client::to(&tenure.endpoint(0));
+            let args = ["migrate", "--from-snapshot", text(file), "--to", &tenure.endpoint(0)];
+            let stdout = must(&args);
+            assert!(stdout.contains("both sides agree") && stdout.contains("305 keys"), "{stdout}");
+            assert_eq!(contents(&mut tenure_client).await, saved);
+            assert_revisions_rose(&mut etcd_client, &mut tenure_client).await;
+            let copied = left(&mut tenure_client, lease).await;
+            assert!(copied.ttl > 500 && copied.keys.len() == 2, "{copied:?}");
+            assert!(must(&args).contains("written 0, removed 0"), "the import must be idempotent");
             tenure.stop();
         }
         damage(&file);
@@ -252,7 +264,7 @@ async fn a_snapshot_file_is_copied_and_a_damaged_one_is_refused() {
 }
 
 #[tokio::test]
-async fn users_come_along_and_keep_their_passwords() {
+async fn migration_copies_users_and_password_hashes() {
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(NEW, &home.path().join("etcd"));
     for setup in [
@@ -268,28 +280,32 @@ async fn users_come_along_and_keep_their_passwords() {
     ] {
         etcd.etcdctl(&setup.split(' ').collect::<Vec<_>>());
     }
+
     let file = home.path().join("backup.db");
     etcd.etcdctl(&["--user", "root:of-root", "snapshot", "save", text(&file)]);
-    let old = etcd.endpoint();
+    let etcd_endpoint = etcd.endpoint();
     let login = ["--from-user", "root:of-root", "--once"];
-    for (number, source) in [&["--from-snapshot", text(&file)][..], &[&["--from", &old], &login[..]].concat()]
-        .into_iter()
-        .enumerate()
+
+    for (number, source) in
+        [&["--from-snapshot", text(&file)][..], &[&["--from", &etcd_endpoint], &login[..]].concat()]
+            .into_iter()
+            .enumerate()
     {
         let tenure = tenure_in(&home.path().join(number.to_string()));
-        let at = tenure.endpoint(0);
-        let migrate = [&["migrate", "--to", &at][..], source].concat();
+        let endpoint = tenure.endpoint(0);
+        let migrate = [&["migrate", "--to", &endpoint][..], source].concat();
         assert!(must(&migrate).contains("users 3, roles 1; added 3 and 1"));
         assert!(must(&migrate).contains("added 0 and 0"));
-        let run = |words: &[&str]| must(&[words, &["--endpoints", &at]].concat());
+        let run = |args: &[&str]| must(&[args, &["--endpoints", &endpoint]].concat());
         if source.contains(&"--from") {
             run(&["user", "password", "root", "--new-password", "of-root"]);
             run(&["user", "password", "app", "--new-password", "of-app"]);
         }
+
         run(&["auth", "enable"]);
         run(&["put", "/app/a", "2", "--user", "app:of-app"]);
-        let (_, complaint) = refused(&["put", "other", "2", "--user", "app:of-app", "--endpoints", &at]);
-        assert!(complaint.contains("permission denied"), "{complaint}");
+        let (_, stderr) = refused(&["put", "other", "2", "--user", "app:of-app", "--endpoints", &endpoint]);
+        assert!(stderr.contains("permission denied"), "{stderr}");
         assert_eq!(run(&["user", "ls", "--user", "root:of-root"]).lines().count(), 4);
         tenure.stop();
     }
@@ -298,45 +314,47 @@ async fn users_come_along_and_keep_their_passwords() {
 /// Checks that damaged files are reported. In a file with a checksum, the checksum detects every
 /// damage. Without one, the parser may miss some damage, but must never panic.
 fn damage(file: &Path) {
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
     let damaged = file.with_extension("damaged");
-    let whole = std::fs::read(file).unwrap();
+    let intact = std::fs::read(file).unwrap();
     let run = |bytes: &[u8]| {
         std::fs::write(&damaged, bytes).unwrap();
-        refused(&["migrate", "--from-snapshot", text(&damaged), "--to", &nobody])
+        refused(&["migrate", "--from-snapshot", text(&damaged), "--to", &unreachable])
     };
-    let data = whole.len() - 32;
-    let mut flipped = whole.clone();
+
+    let data = intact.len() - 32;
+    let mut flipped = intact.clone();
     flipped[data / 2] ^= 1;
-    let (code, complaint) = run(&flipped);
-    assert!(code == 4 && complaint.contains("SHA-256"), "{complaint}");
-    let (code, complaint) = run(&whole[..data / 2 / 4096 * 4096]);
-    assert!(code == 4 && complaint.contains("ends before"), "{complaint}");
-    let (code, complaint) = run(&[7; 8192]);
-    assert!(code == 4 && complaint.contains("no bbolt database"), "{complaint}");
+    let (code, stderr) = run(&flipped);
+    assert!(code == 4 && stderr.contains("SHA-256"), "{stderr}");
+    let (code, stderr) = run(&intact[..data / 2 / 4096 * 4096]);
+    assert!(code == 4 && stderr.contains("truncated"), "{stderr}");
+    let (code, stderr) = run(&[7; 8192]);
+    assert!(code == 4 && stderr.contains("not a bbolt database"), "{stderr}");
     assert_eq!(run(b"").0, 4);
     // The whole file is valid, and only the target is missing.
-    assert_eq!(run(&whole).0, 3);
+    assert_eq!(run(&intact).0, 3);
+
     for number in 0..60 {
-        let mut bytes = whole[..data].to_vec();
+        let mut bytes = intact[..data].to_vec();
         // Damage page headers, which hold the structure.
         for _ in 0..=number % 4 {
             let page = rand::random_range(0..bytes.len() / 4096) * 4096;
             bytes[page + rand::random_range(0..64)] = rand::random();
         }
-        let (code, complaint) = run(&bytes);
-        assert!((3..=4).contains(&code), "{code}: {complaint}");
+        let (code, stderr) = run(&bytes);
+        assert!((3..=4).contains(&code), "{code}: {stderr}");
     }
 }
 
 #[tokio::test]
 async fn etcdctl_make_mirror_works_both_ways() {
     for version in [OLD, NEW] {
-        let (_home, etcd, tenure, mut old, mut new) = both(NEW);
+        let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(NEW);
         for (from, to, source, target) in
             [(etcd.endpoint(), tenure.endpoint(0), 0, 1), (tenure.endpoint(0), etcd.endpoint(), 1, 0)]
         {
-            let clients = &mut [&mut old, &mut new];
+            let clients = &mut [&mut etcd_client, &mut tenure_client];
             let key = format!("mirrored/{from}");
             clients[source].put(&format!("{key}/before"), "before", 0).await;
             let mut mirror = etcdctl(version)
@@ -346,6 +364,7 @@ async fn etcdctl_make_mirror_works_both_ways() {
                 .unwrap();
             let before = format!("{key}/before");
             until("the mirror's base", async || value(clients[target], &before).await.is_some()).await;
+
             for number in 0..100 {
                 clients[source].put(&format!("{key}/{number}"), "live", 0).await;
             }
@@ -353,10 +372,11 @@ async fn etcdctl_make_mirror_works_both_ways() {
             until("the mirror's end", async || value(clients[target], &before).await.is_none()).await;
             let last = format!("{key}/99");
             assert_eq!(value(clients[target], &last).await, Some(b"live".to_vec()));
+
             mirror.kill().unwrap();
             mirror.wait().unwrap();
         }
-        assert_eq!(contents(&mut old).await, contents(&mut new).await);
+        assert_eq!(contents(&mut etcd_client).await, contents(&mut tenure_client).await);
         tenure.stop();
     }
 }

@@ -15,72 +15,80 @@ use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RequestOp,
 
 use crate::fixture::{BOUND, Client, Cluster, bytes, free_ports, must, refused, tenure};
 
-fn json_of(words: &[&str]) -> Value {
-    serde_json::from_str(&must(words)).unwrap()
+fn json_of(args: &[&str]) -> Value {
+    serde_json::from_str(&must(args)).unwrap()
 }
 
 #[test]
-fn the_store_and_the_leadership_are_looked_after() {
+fn maintenance_subcommands_work_on_three_members() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 3, free_ports(3));
-    let at = cluster.endpoint(1);
-    // Runs `tenure` with general flags before the verb.
-    let before = |words: &[&str]| must(&[&["--endpoints", &at][..], words].concat());
-    let written = before(&["put", "a", "1"]);
-    before(&["put", "a", "2"]);
+    let endpoint = cluster.endpoint(1);
+    // Runs `tenure` with general flags before the subcommand.
+    let run = |args: &[&str]| must(&[&["--endpoints", &endpoint][..], args].concat());
+
+    let written = run(&["put", "a", "1"]);
+    run(&["put", "a", "2"]);
     let revision = written.trim().rsplit(' ').next().unwrap();
     let newest = (revision.parse::<i64>().unwrap() + 1).to_string();
-    assert_eq!(before(&["get", "a", "--rev", revision]), "1\n");
-    before(&["compact", &newest, "--physical"]);
-    assert!(refused(&["get", "a", "--rev", revision, "--endpoints", &at]).1.contains("compacted"));
-    let (code, complaint) = refused(&["compact", revision, "--endpoints", &at]);
-    assert!(code == 1 && complaint.contains("compacted"), "{complaint}");
-    assert_eq!(before(&["defrag", "--cluster"]).lines().count(), 3);
-    assert_eq!(before(&["-o", "json", "alarm", "list"]), "[]\n");
-    assert_eq!(before(&["alarm", "disarm"]), "no alarm was raised\n");
+    assert_eq!(run(&["get", "a", "--rev", revision]), "1\n");
+    run(&["compact", &newest, "--physical"]);
+    assert!(refused(&["get", "a", "--rev", revision, "--endpoints", &endpoint]).1.contains("compacted"));
+    let (code, stderr) = refused(&["compact", revision, "--endpoints", &endpoint]);
+    assert!(code == 1 && stderr.contains("compacted"), "{stderr}");
 
-    let all = json_of(&["endpoint", "status", "--cluster", "-o", "json", "--endpoints", &at]);
-    let all = all.as_array().unwrap();
-    assert_eq!(all.len(), 3);
-    let follower = all.iter().find(|member| member["role"] == "follower").unwrap();
-    before(&["move-leader", follower["member"].as_str().unwrap()]);
+    assert_eq!(run(&["defrag", "--cluster"]).lines().count(), 3);
+    assert_eq!(run(&["-o", "json", "alarm", "list"]), "[]\n");
+    assert_eq!(run(&["alarm", "disarm"]), "no alarm was raised\n");
+
+    let statuses = json_of(&["endpoint", "status", "--cluster", "-o", "json", "--endpoints", &endpoint]);
+    let statuses = statuses.as_array().unwrap();
+    assert_eq!(statuses.len(), 3);
+    let follower = statuses.iter().find(|member| member["role"] == "follower").unwrap();
+    run(&["move-leader", follower["member"].as_str().unwrap()]);
     let leads = |id: &Value| {
-        let all = json_of(&["endpoint", "status", "--cluster", "-o", "json", "--endpoints", &at]);
-        all.as_array().unwrap().iter().any(|member| &member["member"] == id && member["role"] == "leader")
+        let statuses = json_of(&["endpoint", "status", "--cluster", "-o", "json", "--endpoints", &endpoint]);
+        statuses
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|member| &member["member"] == id && member["role"] == "leader")
     };
     let deadline = Instant::now() + BOUND;
     while !leads(&follower["member"]) {
-        assert!(Instant::now() < deadline, "it does not lead");
+        assert!(Instant::now() < deadline, "the leadership was not transferred");
     }
-    let (code, complaint) = refused(&["move-leader", "m9", "--endpoints", &at]);
-    assert!(code == 1 && complaint.contains("tenure member ls"), "{complaint}");
+
+    let (code, stderr) = refused(&["move-leader", "m9", "--endpoints", &endpoint]);
+    assert!(code == 1 && stderr.contains("tenure member ls"), "{stderr}");
     cluster.stop();
 }
 
 #[tokio::test]
-async fn health_is_told_by_the_exit_code() {
+async fn endpoint_health_sets_the_exit_code() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let health = json_of(&["endpoint", "health", "--cluster", "-o", "json", "--endpoints", &at]);
+    let endpoint = cluster.endpoint(0);
+    let health = json_of(&["endpoint", "health", "--cluster", "-o", "json", "--endpoints", &endpoint]);
     assert_eq!((&health[0]["health"], &health[0]["error"]), (&Value::Bool(true), &Value::Null));
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
-    let output = tenure(&["endpoint", "health", "--endpoints", &format!("{at},{nobody}")]);
+
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
+    let output = tenure(&["endpoint", "health", "--endpoints", &format!("{endpoint},{unreachable}")]);
     assert_eq!(output.status.code(), Some(3));
     let table = String::from_utf8(output.stdout).unwrap();
     assert!(table.contains("yes") && table.contains("no "), "{table}");
 
-    let mut client = Client::to(&at);
+    let mut client = Client::to(&endpoint);
     let status = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     let member_id = status.header.unwrap().member_id;
     let action = AlarmAction::Activate.into();
     let alarm = AlarmType::Corrupt.into();
     client.maintenance.alarm(AlarmRequest { action, member_id, alarm }).await.unwrap();
-    let (code, complaint) = refused(&["endpoint", "health", "--endpoints", &at]);
-    assert!(code == 1 && complaint.contains("not healthy"), "{code}: {complaint}");
-    assert!(must(&["alarm", "list", "--endpoints", &at]).contains("CORRUPT"));
-    assert!(must(&["alarm", "disarm", "--endpoints", &at]).starts_with("disarmed CORRUPT"));
-    must(&["endpoint", "health", "--endpoints", &at]);
+    let (code, stderr) = refused(&["endpoint", "health", "--endpoints", &endpoint]);
+    assert!(code == 1 && stderr.contains("not healthy"), "{code}: {stderr}");
+    assert!(must(&["alarm", "list", "--endpoints", &endpoint]).contains("CORRUPT"));
+    assert!(must(&["alarm", "disarm", "--endpoints", &endpoint]).starts_with("disarmed CORRUPT"));
+    must(&["endpoint", "health", "--endpoints", &endpoint]);
     cluster.stop();
 }
 
@@ -100,17 +108,18 @@ impl Way {
         let received = Arc::new(AtomicUsize::new(0));
         let streams = open.clone();
         let count = received.clone();
+
         std::thread::spawn(move || {
-            while let Ok((near, _)) = listener.accept() {
-                let far = TcpStream::connect(&member).unwrap();
+            while let Ok((downstream, _)) = listener.accept() {
+                let upstream = TcpStream::connect(&member).unwrap();
                 let mut open = streams.lock().unwrap();
                 // After the cut, new connections are closed immediately.
                 let Some(streams) = &mut *open else { continue };
-                streams.extend([near.try_clone().unwrap(), far.try_clone().unwrap()]);
+                streams.extend([downstream.try_clone().unwrap(), upstream.try_clone().unwrap()]);
                 let count = count.clone();
                 let idle = Arc::new(AtomicUsize::new(0));
-                carry(near.try_clone().unwrap(), far.try_clone().unwrap(), idle);
-                carry(far, near, count);
+                carry(downstream.try_clone().unwrap(), upstream.try_clone().unwrap(), idle);
+                carry(upstream, downstream, count);
             }
         });
         Way { address, open, received }
@@ -149,6 +158,7 @@ async fn fill(client: &mut Client) {
         };
         RequestOp { request: Some(Request::RequestPut(put)) }
     };
+
     for first in (0..KEYS).step_by(100) {
         let success = (first..first + 100).map(put).collect();
         client.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
@@ -156,30 +166,32 @@ async fn fill(client: &mut Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_read_comes_in_pages_of_one_revision_and_survives_a_member() {
+async fn paged_get_is_consistent_across_failover() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
     let mut client = Client::to(&cluster.endpoint(0));
     fill(&mut client).await;
-    let ways = [Way::to(cluster.endpoint(0)), Way::to(cluster.endpoint(0))];
-    let endpoints = format!("{},{}", ways[0].address, ways[1].address);
+    let proxies = [Way::to(cluster.endpoint(0)), Way::to(cluster.endpoint(0))];
+    let endpoints = format!("{},{}", proxies[0].address, proxies[1].address);
+
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(["get", "k/", "--prefix", "-o", "json", "--endpoints", &endpoints]).stdin(Stdio::null());
-    let mut reading = command.stdout(Stdio::piped()).spawn().unwrap();
-    let mut stdout = reading.stdout.take().unwrap();
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut stdout = child.stdout.take().unwrap();
     let mut printed = vec![0; 1];
     stdout.read_exact(&mut printed).unwrap();
 
     // It has printed the first part and is blocked until the pipe is read. Changes made in the
     // meantime must not be visible.
-    let received = || ways.iter().map(|way| way.received.load(Ordering::Relaxed)).sum::<usize>();
+    let received = || proxies.iter().map(|proxy| proxy.received.load(Ordering::Relaxed)).sum::<usize>();
     std::thread::sleep(Duration::from_millis(300));
     assert!(received() < KEYS << 9, "{} bytes came at once", received());
     client.delete("k/02999").await;
     client.put("k/02000", "new", 0).await;
-    ways.iter().find(|way| way.received.load(Ordering::Relaxed) > 0).unwrap().cut();
+    proxies.iter().find(|proxy| proxy.received.load(Ordering::Relaxed) > 0).unwrap().cut();
     stdout.read_to_end(&mut printed).unwrap();
-    assert!(reading.wait().unwrap().success());
+    assert!(child.wait().unwrap().success());
+
     let pairs: Value = serde_json::from_slice(&printed).unwrap();
     let pairs = pairs.as_array().unwrap();
     assert_eq!(pairs.len(), KEYS);
@@ -187,54 +199,63 @@ async fn a_large_read_comes_in_pages_of_one_revision_and_survives_a_member() {
         assert_eq!(pair["key"], format!("k/{number:05}"));
         assert_eq!(pair["value"].as_str().unwrap().len(), 1 << 10);
     }
-    let at = cluster.endpoint(0);
-    let some = must(&["get", "k/", "--prefix", "--limit", "700", "--endpoints", &at]);
-    assert_eq!(some.lines().count(), 701);
+
+    let endpoint = cluster.endpoint(0);
+    let limited = must(&["get", "k/", "--prefix", "--limit", "700", "--endpoints", &endpoint]);
+    assert_eq!(limited.lines().count(), 701);
     cluster.stop();
 }
 
 #[test]
 fn help_is_wrapped_once() {
-    let verbs = ["lock", "elect", "register", "txn", "get", "transfer", "break", "project", "watch"];
-    for words in verbs.iter().map(|verb| vec![*verb, "--help"]).chain([vec!["snapshot", "save", "--help"]]) {
-        let help = must(&words);
+    let subcommands = ["lock", "elect", "register", "txn", "get", "transfer", "break", "project", "watch"];
+    for args in subcommands
+        .iter()
+        .map(|subcommand| vec![*subcommand, "--help"])
+        .chain([vec!["snapshot", "save", "--help"]])
+    {
+        let help = must(&args);
         let lines: Vec<&str> = help.lines().collect();
         for pair in lines.windows(2) {
-            let flows = |line: &str| !line.is_empty() && !line.starts_with(' ') && !line.ends_with(':');
+            let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ') && !line.ends_with(':');
             let next = pair[1].split(' ').next().unwrap();
             let fits = pair[0].chars().count() + 1 + next.chars().count() <= 100;
-            assert!(!(flows(pair[0]) && flows(pair[1]) && fits), "{words:?} breaks a line early: {pair:#?}");
+            assert!(
+                !(is_prose(pair[0]) && is_prose(pair[1]) && fits),
+                "{args:?} breaks a line early: {pair:#?}"
+            );
         }
     }
 }
 
 #[test]
-fn a_time_to_live_of_nothing_is_refused() {
-    for words in [&["lock", "x"][..], &["elect", "x"], &["register", "x", "--port", "1"]] {
-        let (code, complaint) = refused(&[words, &["--ttl", "0", "--", "true"]].concat());
-        assert!(code == 2 && complaint.contains("1s at the least"), "{complaint}");
+fn zero_ttl_is_rejected() {
+    for args in [&["lock", "x"][..], &["elect", "x"], &["register", "x", "--port", "1"]] {
+        let (code, stderr) = refused(&[args, &["--ttl", "0", "--", "true"]].concat());
+        assert!(code == 2 && stderr.contains("at least 1s"), "{stderr}");
     }
 }
 
 #[test]
 fn likely_mistakes_get_a_tip() {
-    for (words, tip) in [
+    for (args, tip) in [
         (&["lock", "x", "./run.sh"][..], "tenure lock NAME -- ./run.sh"),
         (&["unlock", "x"], "tenure break"),
         (&["status"], "tenure endpoint status"),
         (&["get", "x", "-w", "json"], "-o json"),
     ] {
-        let (code, complaint) = refused(words);
-        assert!(code == 2 && complaint.contains(tip), "{words:?}: {complaint}");
+        let (code, stderr) = refused(args);
+        assert!(code == 2 && stderr.contains(tip), "{args:?}: {stderr}");
     }
+
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     let output = command.args(["put", "x"]).env("TENURE_ENDPOINTS", "127.0.0.1:1").output().unwrap();
-    let complaint = String::from_utf8(output.stderr).unwrap();
-    assert!(complaint.contains("Usage: tenure put [OPTIONS] <KEY> <VALUE>"), "{complaint}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(stderr.contains("Usage: tenure put [OPTIONS] <KEY> <VALUE>"), "{stderr}");
 }
 
 #[test]
-fn a_shell_completes_behind_general_flags_too() {
+fn bash_completion_works_after_global_flags() {
     let script = r#"
         source <("$0" completion bash)
         COMP_WORDS=(tenure --endpoints x get --pre) COMP_CWORD=4
@@ -245,14 +266,15 @@ fn a_shell_completes_behind_general_flags_too() {
 }
 
 #[test]
-fn a_policy_changes_by_the_given_rules_only() {
+fn policy_changes_only_the_given_settings() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let policy = |words: &[&str]| -> serde_json::Value {
-        let printed = must(&[&["policy"], words, &["-o", "json", "--endpoints", &at]].concat());
+    let endpoint = cluster.endpoint(0);
+    let policy = |args: &[&str]| -> serde_json::Value {
+        let printed = must(&[&["policy"], args, &["-o", "json", "--endpoints", &endpoint]].concat());
         serde_json::from_str(&printed).unwrap()
     };
+
     assert_eq!(policy(&["lock", "licences"])["capacity"], 0);
     policy(&["lock", "licences", "--capacity", "20"]);
     let lock = policy(&["lock", "licences", "--delay", "1m"]);
@@ -265,37 +287,40 @@ fn a_policy_changes_by_the_given_rules_only() {
 
     policy(&["service", "web", "--min-available", "2"]);
     assert_eq!(
-        must(&["project", "web", "--grpc", "services/web", "--endpoints", &at]).trim(),
+        must(&["project", "web", "--grpc", "services/web", "--endpoints", &endpoint]).trim(),
         "grpc  etcd:///services/web"
     );
     let service = policy(&["service", "web", "--down", "3"]);
     assert_eq!((&service["minAvailable"], &service["down"]), (&2.into(), &3.into()));
     assert!(
-        must(&["project", "web", "--endpoints", &at]).contains("etcd:///services/web"),
-        "it is still there"
+        must(&["project", "web", "--endpoints", &endpoint]).contains("etcd:///services/web"),
+        "the projection must be kept"
     );
-    let (code, complaint) = refused(&["policy", "election", "db", "--settle", "2h", "--endpoints", &at]);
-    assert!(code == 1 && complaint.contains("settle"), "{code}: {complaint}");
+
+    let (code, stderr) = refused(&["policy", "election", "db", "--settle", "2h", "--endpoints", &endpoint]);
+    assert!(code == 1 && stderr.contains("settle"), "{code}: {stderr}");
 }
 
 #[test]
-fn a_remote_instance_is_shown_with_its_latest_check() {
+fn show_includes_the_latest_remote_check() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    must(&["policy", "service", "db", "--check", "tcp", "--endpoints", &at]);
-    must(&["register", "db", "--host", "127.0.0.1", "--port", "5432", "--remote", "--endpoints", &at]);
+    let endpoint = cluster.endpoint(0);
+    must(&["policy", "service", "db", "--check", "tcp", "--endpoints", &endpoint]);
+    must(&["register", "db", "--host", "127.0.0.1", "--port", "5432", "--remote", "--endpoints", &endpoint]);
+
     let deadline = Instant::now() + BOUND;
     let check = loop {
-        let shown = json_of(&["show", "db", "-o", "json", "--endpoints", &at]);
+        let shown = json_of(&["show", "db", "-o", "json", "--endpoints", &endpoint]);
         match &shown["service"]["instances"][0]["check"] {
             Value::Null => assert!(Instant::now() < deadline, "{shown}"),
             check => break check.clone(),
         }
     };
+
     let reason = "members do not connect to 127.0.0.1; see --check-networks";
     assert_eq!((&check["health"], &check["reason"]), (&"critical".into(), &reason.into()), "{check}");
-    let table = must(&["show", "db", "--endpoints", &at]);
+    let table = must(&["show", "db", "--endpoints", &endpoint]);
     assert!(table.contains("LATEST-CHECK") && table.contains(&format!("critical: {reason}, ")), "{table}");
     cluster.stop();
 }

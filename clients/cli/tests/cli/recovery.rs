@@ -19,11 +19,11 @@ fn token(server: &Server) -> i64 {
     must(&lock).trim().parse().unwrap()
 }
 
-/// Checks that the server has left `former` behind, and returns a new token.
-async fn token_after(server: &Server, former: i64) -> i64 {
+/// Checks that the server has left `previous` behind, and returns a new token.
+async fn token_after(server: &Server, previous: i64) -> i64 {
     let token = token(server);
-    assert!(former < token && token < 1 << 53, "token {token} follows {former}");
-    client(server).assert_watch_is_compacted(former + 1).await;
+    assert!(previous < token && token < 1 << 53, "token {token} follows {previous}");
+    client(server).assert_watch_is_compacted(previous + 1).await;
     token
 }
 
@@ -40,8 +40,8 @@ fn restore(backup: &TempPath, size: usize, flags: &[&str]) -> Cluster {
         let command = ["snapshot", "restore", backup.to_str().unwrap(), "--name", &launch.name];
         let data_dir = ["--data-dir", launch.data_dir.to_str().unwrap()];
         let members = ["--initial-cluster", launch.initial_cluster.as_ref().unwrap()];
-        let own = ["--initial-advertise-peer-urls", &launch.peer_url()];
-        must(&[&command[..], &data_dir, &members, &own, flags].concat());
+        let peer_urls = ["--initial-advertise-peer-urls", &launch.peer_url()];
+        must(&[&command[..], &data_dir, &members, &peer_urls, flags].concat());
     }
     cluster
 }
@@ -61,8 +61,12 @@ fn restart_with(server: &mut Server, flags: &[&str]) {
 }
 
 fn start_all(members: &mut [Server]) {
-    members.iter_mut().for_each(Server::begin);
-    members.iter_mut().for_each(Server::wait_until_ready);
+    for member in members.iter_mut() {
+        member.begin();
+    }
+    for member in members {
+        member.wait_until_ready();
+    }
 }
 
 /// Returns the revision, the compacted revision and the hash of the history between them.
@@ -119,7 +123,7 @@ async fn restored_majority_raises_once_despite_a_crash_and_a_late_member() {
     start_all(&mut original.members[..2]);
     let backup = save(&original.members[0]);
     drop(original);
-    let former = token(&restored(&backup, &[]));
+    let previous = token(&restored(&backup, &[]));
 
     let mut cluster = restore(&backup, 3, &[]);
     for member in &mut cluster.members[..2] {
@@ -128,7 +132,7 @@ async fn restored_majority_raises_once_despite_a_crash_and_a_late_member() {
         member.kill();
     }
     start_all(&mut cluster.members[..2]);
-    token_after(&cluster.members[0], former).await;
+    token_after(&cluster.members[0], previous).await;
 
     let before = history(&cluster.members[0]).await;
     cluster.members[2].restart();
@@ -165,12 +169,12 @@ async fn tokens_rise_across_migrations_even_ahead_of_the_clock() {
 async fn partial_migration_raises_the_revision_and_keeps_the_history() {
     let target = Server::start();
     let source = restored(&save(&target), &[]);
-    let former = client(&source).put("app/key", "value", 0).await;
+    let previous = client(&source).put("app/key", "value", 0).await;
     client(&target).put("other", "value", 0).await;
     let (_, compacted, _) = history(&target).await;
 
     must(&["migrate", "--from", &source.endpoint(), "--to", &target.endpoint(), "--once", "--prefix=app/"]);
-    assert!(client(&target).everything().await.kvs[0].create_revision > former);
+    assert!(client(&target).everything().await.kvs[0].create_revision > previous);
     assert_eq!(history(&target).await.1, compacted);
 }
 

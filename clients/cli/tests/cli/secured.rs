@@ -20,10 +20,10 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 struct Member(Child);
 
 impl Member {
-    fn start(folder: &Path) -> Member {
-        let log = File::options().create(true).append(true).open(folder.join("log")).unwrap();
+    fn start(directory: &Path) -> Member {
+        let log = File::options().create(true).append(true).open(directory.join("log")).unwrap();
         let mut command = Command::new(Launch::program_under_test());
-        command.args(["--config-file", "tenured.yml"]).current_dir(folder);
+        command.args(["--config-file", "tenured.yml"]).current_dir(directory);
         Member(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
     }
 }
@@ -54,21 +54,24 @@ impl Secured {
         let ports = [port, port + 10, port + 20];
         let hosts = NAMES.iter().zip(ports).map(|(name, port)| format!("{name}=127.0.0.1:{port}"));
         let hosts = hosts.collect::<Vec<_>>().join(",");
+
         let out = text(home.path());
         let secure = ["secure", "--out", out, "--installed-in", ".", "--data-dir", "data"];
         must(&[&secure[..], &["--hosts", &hosts, "--users", "app"]].concat());
         let before = fs::read(home.path().join("root.crt")).unwrap();
         must(&[&secure[..], &["--users", "stranger"]].concat());
         assert_eq!(fs::read(home.path().join("root.crt")).unwrap(), before, "files that exist are kept");
+
         let start = |name: &&str| {
-            let folder = home.path().join(name);
+            let directory = home.path().join(name);
             let with_log =
-                fs::read_to_string(folder.join("tenured.yml")).unwrap() + "audit-log: audit.json\n";
-            fs::write(folder.join("tenured.yml"), with_log).unwrap();
-            Member::start(&folder)
+                fs::read_to_string(directory.join("tenured.yml")).unwrap() + "audit-log: audit.json\n";
+            fs::write(directory.join("tenured.yml"), with_log).unwrap();
+            Member::start(&directory)
         };
         let members = NAMES.iter().map(start).collect();
         let cluster = Secured { home, ports, _members: members };
+
         let served = || cluster.run("root", &["put", "first", "1"]).status.success().then_some(());
         eventually("the cluster serves root", BOUND, served);
         cluster
@@ -79,43 +82,44 @@ impl Secured {
     }
 
     /// Runs `tenure` with a user's certificate.
-    fn run(&self, user: &str, words: &[&str]) -> Output {
+    fn run(&self, user: &str, args: &[&str]) -> Output {
         let endpoints = self.ports.map(|port| format!("https://127.0.0.1:{port}")).join(",");
-        self.run_at(&endpoints, user, words)
+        self.run_at(&endpoints, user, args)
     }
 
-    fn run_at(&self, endpoints: &str, user: &str, words: &[&str]) -> Output {
+    fn run_at(&self, endpoints: &str, user: &str, args: &[&str]) -> Output {
         let cert = self.file(&format!("{user}.crt"));
         let key = self.file(&format!("{user}.key"));
         let cacert = self.file("ca.crt");
         let access = ["--endpoints", endpoints, "--cacert", &cacert, "--cert", &cert, "--key", &key];
-        tenure(&[&access[..], words].concat())
+        tenure(&[&access[..], args].concat())
     }
 
     /// Runs `tenure` and returns its output. Panics if it fails.
-    fn says(&self, user: &str, words: &[&str]) -> String {
-        let output = self.run(user, words);
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{user} {words:?}: {complaint}");
+    fn says(&self, user: &str, args: &[&str]) -> String {
+        let output = self.run(user, args);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{user} {args:?}: {stderr}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// Runs `tenure` and returns its error output. Panics if it succeeds.
-    fn complains(&self, user: &str, words: &[&str]) -> String {
-        let output = self.run(user, words);
-        assert!(!output.status.success(), "{user} {words:?}");
+    fn complains(&self, user: &str, args: &[&str]) -> String {
+        let output = self.run(user, args);
+        assert!(!output.status.success(), "{user} {args:?}");
         String::from_utf8(output.stderr).unwrap()
     }
 }
 
 #[test]
-fn a_cluster_is_born_with_tls_and_logins() {
+fn secure_cluster_starts_with_mtls_and_authentication() {
     let cluster = Secured::start();
     let mode = |name: &str| fs::metadata(cluster.file(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!(["ca.key", "root.key", "a/server.key", "a"].map(mode), [0o600, 0o600, 0o600, 0o700]);
+
     assert!(cluster.says("root", &["whoami"]).starts_with("root: root"));
-    let complaint = cluster.complains("stranger", &["get", "first"]);
-    assert!(complaint.contains("permission denied; `tenure whoami`"), "{complaint}");
+    let stderr = cluster.complains("stranger", &["get", "first"]);
+    assert!(stderr.contains("permission denied; `tenure whoami`"), "{stderr}");
 
     cluster.says("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
     cluster.says("root", &["grant", "app", "lock", "jobs/"]);
@@ -123,10 +127,10 @@ fn a_cluster_is_born_with_tls_and_logins() {
     assert!(cluster.complains("app", &["put", "other", "1"]).contains("permission denied"));
     cluster.says("app", &["lock", "jobs/nightly", "--", "true"]);
     assert!(cluster.complains("app", &["lock", "other", "--", "true"]).contains("permission denied"));
-    let me: Value = serde_json::from_str(&cluster.says("app", &["whoami", "-o", "json"])).unwrap();
-    assert_eq!(me["user"], "app");
+    let identity: Value = serde_json::from_str(&cluster.says("app", &["whoami", "-o", "json"])).unwrap();
+    assert_eq!(identity["user"], "app");
 
-    // A client certificate does not admit to the members' own port.
+    // The peer port rejects client certificates.
     let peers = format!("https://127.0.0.1:{}", cluster.ports[0] + 1);
     assert!(!cluster.run_at(&peers, "root", &["endpoint", "status"]).status.success());
 }
@@ -137,14 +141,17 @@ fn passwords_work_beside_certificates_and_are_not_logged() {
     cluster.says("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
     assert!(cluster.complains("app", &["put", "other", "1"]).contains("permission denied"));
     cluster.says("app", &["put", "/app/colour", "blue"]);
+
     let password = cluster.says("root", &["user", "add", "deploy", "--role", "app"]);
     let login = format!("deploy:{}", password.trim());
     cluster.says("stranger", &["put", "/app/colour", "red", "--user", &login]);
-    let complaint = cluster.complains("stranger", &["put", "/app/colour", "red", "--user", "deploy:wrong"]);
-    assert!(complaint.contains("invalid"), "{complaint}");
+    let stderr = cluster.complains("stranger", &["put", "/app/colour", "red", "--user", "deploy:wrong"]);
+    assert!(stderr.contains("invalid"), "{stderr}");
+
     cluster.says("root", &["user", "remove", "deploy"]);
     cluster.complains("stranger", &["get", "/app/colour", "--user", &login]);
-    // As etcdctl has it.
+
+    // etcdctl's NAME:PASSWORD form.
     cluster.says("root", &["user", "add", "classic:of-the-classic", "--role", "app"]);
     cluster.says("stranger", &["get", "/app/colour", "--user", "classic:of-the-classic"]);
 
@@ -153,7 +160,9 @@ fn passwords_work_beside_certificates_and_are_not_logged() {
     assert!(!logs.contains(password.trim()), "{logs}");
     let entries: Vec<Value> = logs.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let has = |user: &str, method: &str, code: &str| {
-        entries.iter().any(|it| it["user"] == user && it["method"] == method && it["code"] == code)
+        entries
+            .iter()
+            .any(|entry| entry["user"] == user && entry["method"] == method && entry["code"] == code)
     };
     assert!(has("root", "etcdserverpb.Auth/UserAdd", "Ok"), "{logs}");
     assert!(has("app", "etcdserverpb.KV/Put", "PermissionDenied"), "{logs}");
@@ -161,11 +170,12 @@ fn passwords_work_beside_certificates_and_are_not_logged() {
 }
 
 #[test]
-fn a_host_that_comes_later_joins_the_others() {
+fn added_host_is_configured_to_join() {
     let home = tempfile::tempdir().unwrap();
     let secure = |hosts| must(&["secure", "--out", text(home.path()), "--hosts", hosts]);
     secure("a,b");
     secure("a,b,c");
+
     let settings = |name: &str| fs::read_to_string(home.path().join(name).join("tenured.yml")).unwrap();
     for name in ["a", "b"] {
         assert!(settings(name).contains("initial-cluster-state: new"), "{}", settings(name));
@@ -175,18 +185,24 @@ fn a_host_that_comes_later_joins_the_others() {
 }
 
 #[test]
-fn unusable_settings_are_explained() {
+fn secure_rejects_invalid_settings() {
     let home = tempfile::tempdir().unwrap();
     let out = home.path().join("secure");
-    let secure = |words: &[&str]| refused(&[&["secure", "--out", text(&out)], words].concat());
+    let secure = |args: &[&str]| refused(&[&["secure", "--out", text(&out)], args].concat());
     assert!(secure(&[]).1.contains("--hosts"));
     assert!(secure(&["--hosts", "db,db"]).1.contains("twice"));
     assert_eq!(secure(&["--hosts", "https://db:2379"]).0, 2);
+
     must(&["secure", "--out", text(&out), "--users", "app"]);
     fs::remove_file(out.join("app.key")).unwrap();
     assert!(secure(&["--users", "app"]).1.contains("only one of"));
+
     fs::write(out.join("ca.crt"), "nothing").unwrap();
-    assert!(secure(&["--users", "other"]).1.contains("ca.crt is of no use"));
+    assert!(
+        secure(&["--users", "other"])
+            .1
+            .contains(&format!("invalid CA file {}", out.join("ca.crt").display()))
+    );
 }
 
 #[test]
@@ -200,8 +216,8 @@ fn client_uses_a_renewed_certificate_and_never_clear_text() {
 
     let clear = format!("http://{address}");
     assert!(Client::with_tls_files(&clear, Options::default(), files.clone()).is_err());
-    let (_, complaint) = refused(&["get", "k", "--cacert", text(&path("ca.crt")), "--endpoints", &clear]);
-    assert!(complaint.contains("clear text"), "{complaint}");
+    let (_, stderr) = refused(&["get", "k", "--cacert", text(&path("ca.crt")), "--endpoints", &clear]);
+    assert!(stderr.contains("clear text"), "{stderr}");
 
     let client = Client::with_tls_files(&address, Options::default(), files).unwrap();
     let write = || runtime.block_on(client.kv().put("k", "v").into_future());

@@ -19,12 +19,13 @@ fn text(path: &Path) -> &str {
 /// Restores all members of a new cluster below `dir`. Their ports start at `port`.
 fn restore_all(file: &Path, dir: &Path, members: u16, port: u16) {
     for number in 0..members {
-        let (all, own) = Cluster::initial(port, members, number);
+        let (initial_cluster, peer_url) = Cluster::initial(port, members, number);
         let name = format!("m{}", number + 1);
-        let words = ["snapshot", "restore", text(file), "--name", &name, "--initial-cluster", &all];
+        let args =
+            ["snapshot", "restore", text(file), "--name", &name, "--initial-cluster", &initial_cluster];
         let data_dir = dir.join(&name);
-        let more = ["--initial-advertise-peer-urls", &own, "--data-dir", text(&data_dir)];
-        let printed = must(&[&words[..], &more].concat());
+        let more = ["--initial-advertise-peer-urls", &peer_url, "--data-dir", text(&data_dir)];
+        let printed = must(&[&args[..], &more].concat());
         assert!(printed.contains("restored revision"), "{printed}");
     }
 }
@@ -41,7 +42,7 @@ async fn fill(client: &mut Client) -> (i64, i64) {
 }
 
 #[tokio::test]
-async fn a_restored_cluster_has_the_old_keys_and_nothing_of_the_old_ids() {
+async fn restore_keeps_keys_and_assigns_new_ids() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
     let old = Cluster::serving(&home.path().join("old"), 1, free_ports(1));
@@ -49,13 +50,14 @@ async fn a_restored_cluster_has_the_old_keys_and_nothing_of_the_old_ids() {
     let (lease, revision) = fill(&mut client).await;
     let saved = client.everything().await;
     let hash = client.maintenance.hash_kv(HashKvRequest::default()).await.unwrap().into_inner();
+
     must(&["snapshot", "save", text(&file), "--endpoints", &old.endpoint(0)]);
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "it holds every value");
     let status = must(&["snapshot", "status", text(&file), "-o", "json"]);
-    for fact in
+    for field in
         [format!("\"revision\":{revision},"), format!("\"hash\":{},", hash.hash), "\"totalKey\":10,".into()]
     {
-        assert!(status.contains(&fact), "{fact} is not in {status}");
+        assert!(status.contains(&field), "{field} is not in {status}");
     }
     let lost = client.put("key 1", "after the backup", 0).await;
     old.stop();
@@ -67,27 +69,30 @@ async fn a_restored_cluster_has_the_old_keys_and_nothing_of_the_old_ids() {
     let mut client = Client::to(&new.endpoint(0));
     let restored = client.everything().await;
     assert_eq!(restored.kvs, saved.kvs, "keys keep their values and their revisions");
-    let then = saved.header.unwrap();
-    let now = restored.header.unwrap();
-    assert!(now.revision > then.revision + BUMP);
-    assert_ne!((now.cluster_id, now.member_id), (then.cluster_id, then.member_id));
+    let old_header = saved.header.unwrap();
+    let new_header = restored.header.unwrap();
+    assert!(new_header.revision > old_header.revision + BUMP);
+    assert_ne!((new_header.cluster_id, new_header.member_id), (old_header.cluster_id, old_header.member_id));
+
     let old_read = RangeRequest { key: bytes("key 1"), revision, ..RangeRequest::default() };
-    let refusal = client.kv.range(old_read).await.expect_err("the old revisions are gone");
-    assert!(refusal.code() == Code::OutOfRange && refusal.message().contains("compacted"), "{refusal}");
-    for start in [revision, lost, now.revision - 1] {
+    let error = client.kv.range(old_read).await.expect_err("the old revisions are gone");
+    assert!(error.code() == Code::OutOfRange && error.message().contains("compacted"), "{error}");
+    for start in [revision, lost, new_header.revision - 1] {
         client.assert_watch_is_compacted(start).await;
     }
-    let ask = LeaseTimeToLiveRequest { id: lease, keys: true };
-    let kept = client.lease.lease_time_to_live(ask).await.unwrap().into_inner();
-    assert!(kept.ttl > 590 && kept.keys == vec![bytes::<Vec<u8>>("held")], "it begins anew: {kept:?}");
-    assert_eq!(client.put("key 1", "goes on", 0).await, now.revision + 1);
+
+    let request = LeaseTimeToLiveRequest { id: lease, keys: true };
+    let kept = client.lease.lease_time_to_live(request).await.unwrap().into_inner();
+    assert!(kept.ttl > 590 && kept.keys == vec![bytes::<Vec<u8>>("held")], "the TTL must restart: {kept:?}");
+    assert_eq!(client.put("key 1", "goes on", 0).await, new_header.revision + 1);
     client.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap();
-    assert_eq!(client.everything().await.count, saved.count - 1, "its key went with it");
+    assert_eq!(client.everything().await.count, saved.count - 1, "the key must be deleted with its lease");
     new.stop();
+
     // The restored data survives another restart.
-    let again = Cluster::serving(&dir, 1, port);
-    assert_eq!(Client::to(&again.endpoint(0)).everything().await.count, saved.count - 1);
-    again.stop();
+    let restarted = Cluster::serving(&dir, 1, port);
+    assert_eq!(Client::to(&restarted.endpoint(0)).everything().await.count, saved.count - 1);
+    restarted.stop();
 }
 
 /// The restored members agree on the start of the log, elect a leader, and continue from the same
@@ -112,10 +117,11 @@ async fn members_restored_from_one_file_form_one_cluster() {
     let new = Cluster::serving(&dir, 3, port);
     let written = new.leader().await.put("written", "after the restore", 0).await;
     assert!(written > revision + BUMP);
+
     for mut client in new.clients() {
-        let mut own = client.own_at(written).await;
-        own.kvs.retain(|kv| kv.key != b"written"[..]);
-        assert_eq!(own.kvs, saved);
+        let mut local = client.own_at(written).await;
+        local.kvs.retain(|kv| kv.key != b"written"[..]);
+        assert_eq!(local.kvs, saved);
         let mut list =
             client.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
         list.sort_by(|left, right| left.name.cmp(&right.name));
@@ -125,7 +131,7 @@ async fn members_restored_from_one_file_form_one_cluster() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_restored_is_refused_and_nothing_is_touched() {
+async fn invalid_restore_leaves_the_target_untouched() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
     let port = free_ports(1);
@@ -136,40 +142,41 @@ async fn what_cannot_be_restored_is_refused_and_nothing_is_touched() {
 
     let target = home.path().join("target");
     let restore = |file: &Path, more: &[&str]| {
-        let words = ["snapshot", "restore", text(file), "--data-dir", text(&target)];
-        refused(&[&words[..], more].concat())
+        let args = ["snapshot", "restore", text(file), "--data-dir", text(&target)];
+        refused(&[&args[..], more].concat())
     };
     let mut damaged = std::fs::read(&file).unwrap();
     let middle = damaged.len() / 2;
     let damaged_file = home.path().join("damaged.db");
-    for at in (16..damaged.len()).step_by(97) {
-        damaged[at] ^= 1;
+    for offset in (16..damaged.len()).step_by(97) {
+        damaged[offset] ^= 1;
         std::fs::write(&damaged_file, &damaged).unwrap();
-        let (code, complaint) = restore(&damaged_file, &[]);
-        assert!(code == 4 && complaint.contains("damaged at byte"), "byte {at}: {code}: {complaint}");
-        damaged[at] ^= 1;
+        let (code, stderr) = restore(&damaged_file, &[]);
+        assert!(code == 4 && stderr.contains("damaged at byte"), "byte {offset}: {code}: {stderr}");
+        damaged[offset] ^= 1;
     }
+
     std::fs::write(&damaged_file, &damaged[..middle]).unwrap();
-    let (code, complaint) = restore(&damaged_file, &[]);
+    let (code, stderr) = restore(&damaged_file, &[]);
     assert!(
-        code == 4 && complaint.contains(&format!("damaged at byte {middle}: it ends")),
-        "{code}: {complaint}"
+        code == 4 && stderr.contains(&format!("damaged at byte {middle}: unexpected end of file")),
+        "{code}: {stderr}"
     );
     std::fs::write(&damaged_file, "no backup at all").unwrap();
-    let (code, complaint) = restore(&damaged_file, &[]);
-    assert!(code == 4 && complaint.contains("does not begin as a backup"), "{code}: {complaint}");
+    let (code, stderr) = restore(&damaged_file, &[]);
+    assert!(code == 4 && stderr.contains("is not a Tenure backup"), "{code}: {stderr}");
 
-    let (all, own) = Cluster::initial(port, 1, 0);
-    let same = ["--name", "m1", "--initial-cluster", &all, "--initial-advertise-peer-urls", &own];
-    let (code, complaint) =
-        restore(&file, &[&same[..], &["--initial-cluster-token", "etcd-cluster"]].concat());
-    assert!(code == 1 && complaint.contains("could not be told apart"), "{code}: {complaint}");
-    let (code, complaint) = restore(&file, &["--name", "stranger", "--initial-cluster", &all]);
-    assert!(code == 1 && complaint.contains("stranger"), "{code}: {complaint}");
-    let (code, complaint) = restore(&file, &["--mark-compacted", "false"]);
-    assert!(code == 1 && complaint.contains("--bump-revision"), "{code}: {complaint}");
+    let (initial_cluster, peer_url) = Cluster::initial(port, 1, 0);
+    let same =
+        ["--name", "m1", "--initial-cluster", &initial_cluster, "--initial-advertise-peer-urls", &peer_url];
+    let (code, stderr) = restore(&file, &[&same[..], &["--initial-cluster-token", "etcd-cluster"]].concat());
+    assert!(code == 1 && stderr.contains("would have the same id"), "{code}: {stderr}");
+    let (code, stderr) = restore(&file, &["--name", "stranger", "--initial-cluster", &initial_cluster]);
+    assert!(code == 1 && stderr.contains("stranger"), "{code}: {stderr}");
+    let (code, stderr) = restore(&file, &["--mark-compacted", "false"]);
+    assert!(code == 1 && stderr.contains("--bump-revision"), "{code}: {stderr}");
     assert_eq!(restore(&file, &["--no-such-flag"]).0, 2);
-    assert!(!target.exists(), "nothing of all this has touched the target");
+    assert!(!target.exists(), "the target must be untouched");
 
     // The root directory of a new volume counts as empty.
     std::fs::create_dir_all(target.join("lost+found")).unwrap();
@@ -177,8 +184,8 @@ async fn what_cannot_be_restored_is_refused_and_nothing_is_touched() {
     std::fs::remove_dir_all(&target).unwrap();
     std::fs::create_dir(&target).unwrap();
     std::fs::write(target.join("precious"), "").unwrap();
-    let (code, complaint) = restore(&file, &[]);
-    assert!(code == 1 && complaint.contains("is not empty"), "{code}: {complaint}");
+    let (code, stderr) = restore(&file, &[]);
+    assert!(code == 1 && stderr.contains("is not empty"), "{code}: {stderr}");
     assert_eq!(std::fs::read_dir(&target).unwrap().count(), 1);
 }
 
@@ -187,14 +194,14 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>, SystemTime)> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => found.extend(files(&path)),
-            false => {
-                let modified = path.metadata().unwrap().modified().unwrap();
-                found.push((path.clone(), std::fs::read(&path).unwrap(), modified));
-            }
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else {
+            let modified = path.metadata().unwrap().modified().unwrap();
+            found.push((path.clone(), std::fs::read(&path).unwrap(), modified));
         }
     }
+
     found.sort();
     found
 }
@@ -202,7 +209,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>, SystemTime)> {
 /// The state of one stopped member can be saved without any server, and without changing its
 /// directory.
 #[tokio::test]
-async fn a_stopped_members_directory_is_saved_as_it_is() {
+async fn offline_save_leaves_the_data_directory_unchanged() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("old");
     let file = home.path().join("backup.db");
@@ -213,18 +220,19 @@ async fn a_stopped_members_directory_is_saved_as_it_is() {
     for mut client in old.clients() {
         client.own_at(revision).await;
     }
+
     let data_dir = dir.join("m2");
     let save = ["snapshot", "save", text(&file), "--data-dir", text(&data_dir)];
-    let (code, complaint) = refused(&save);
-    assert!(code == 1 && complaint.contains("a member runs on"), "{code}: {complaint}");
+    let (code, stderr) = refused(&save);
+    assert!(code == 1 && stderr.contains("in use by a running member"), "{code}: {stderr}");
     old.stop();
 
     let before = files(&data_dir);
-    let said = must(&save);
-    assert!(said.contains(&format!("revision {revision}, ")), "{said}");
+    let stdout = must(&save);
+    assert!(stdout.contains(&format!("revision {revision}, ")), "{stdout}");
     assert!(files(&data_dir) == before, "the directory is as it was");
-    let (code, complaint) = refused(&["snapshot", "save", text(&file), "--data-dir", text(home.path())]);
-    assert!(code == 1 && complaint.contains("no data directory of a member"), "{code}: {complaint}");
+    let (code, stderr) = refused(&["snapshot", "save", text(&file), "--data-dir", text(home.path())]);
+    assert!(code == 1 && stderr.contains("not a member's data directory"), "{code}: {stderr}");
 
     let dir = home.path().join("new");
     let port = free_ports(1);
@@ -236,7 +244,7 @@ async fn a_stopped_members_directory_is_saved_as_it_is() {
 
 /// Pipes are written directly and not replaced by a file.
 #[tokio::test]
-async fn a_backup_goes_through_a_pipe() {
+async fn save_writes_to_pipes_and_through_symlinks() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
     fill(&mut Client::to(&cluster.endpoint(0))).await;
@@ -249,58 +257,64 @@ async fn a_backup_goes_through_a_pipe() {
         let file = file.clone();
         std::thread::spawn(move || std::fs::write(file, std::fs::read(pipe).unwrap()).unwrap())
     };
+
     assert_eq!(must(&["snapshot", "save", text(&pipe), "--endpoints", &cluster.endpoint(0)]), "");
     reader.join().unwrap();
     assert!(pipe.metadata().unwrap().file_type().is_fifo());
     must(&["snapshot", "status", text(&file)]);
+
     let standard_output = tenure(&["snapshot", "save", "-", "--endpoints", &cluster.endpoint(0)]);
     std::fs::write(&file, standard_output.stdout).unwrap();
     must(&["snapshot", "status", text(&file)]);
+
     // A symbolic link is kept, and the file that it points to is replaced.
     std::os::unix::fs::symlink(&file, &link).unwrap();
     std::fs::write(&file, "an older backup").unwrap();
     must(&["snapshot", "save", text(&link), "--endpoints", &cluster.endpoint(0)]);
     assert!(link.is_symlink());
     must(&["snapshot", "status", text(&file)]);
-    let (code, complaint) = refused(&["migrate", "--from-snapshot", text(&file)]);
-    assert!(code == 4 && complaint.contains("tenure snapshot restore"), "{code}: {complaint}");
+    let (code, stderr) = refused(&["migrate", "--from-snapshot", text(&file)]);
+    assert!(code == 4 && stderr.contains("tenure snapshot restore"), "{code}: {stderr}");
     cluster.stop();
 }
 
 #[test]
-fn an_etcds_snapshot_is_sent_to_the_command_that_reads_it() {
+fn etcd_snapshot_error_suggests_migrate() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("etcd.db");
     let mut page = vec![0; 4096];
     page[16..20].copy_from_slice(&0xed0c_daed_u32.to_le_bytes());
     std::fs::write(&file, page).unwrap();
-    for verb in ["restore", "status"] {
-        let (code, complaint) = refused(&["snapshot", verb, text(&file)]);
-        assert!(code == 4 && complaint.contains("tenure migrate --from-snapshot"), "{code}: {complaint}");
+
+    for subcommand in ["restore", "status"] {
+        let (code, stderr) = refused(&["snapshot", subcommand, text(&file)]);
+        assert!(code == 4 && stderr.contains("tenure migrate --from-snapshot"), "{code}: {stderr}");
     }
 }
 
 #[tokio::test]
-async fn a_save_that_fails_leaves_no_file() {
+async fn failed_save_leaves_no_file() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
-    let (code, complaint) = refused(&["snapshot", "save", text(&file), "--endpoints", &nobody]);
-    assert!(code == 3 && complaint.contains(&nobody), "{code}: {complaint}");
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
+    let (code, stderr) = refused(&["snapshot", "save", text(&file), "--endpoints", &unreachable]);
+    assert!(code == 3 && stderr.contains(&unreachable), "{code}: {stderr}");
     let (code, _) = refused(&["snapshot", "status", text(&file)]);
     assert_eq!((code, std::fs::read_dir(home.path()).unwrap().count()), (1, 0));
+
     tokio::time::timeout(Duration::from_secs(60), async {
         let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
-        let nowhere = home.path().join("missing").join("backup.db");
+        let missing_path = home.path().join("missing").join("backup.db");
         // The first member that answers is used.
-        let endpoints = format!("{nobody},{}", cluster.endpoint(0));
-        let (code, complaint) = refused(&["snapshot", "save", text(&nowhere), "--endpoints", &endpoints]);
-        assert!(code == 1 && complaint.contains("cannot create"), "{code}: {complaint}");
+        let endpoints = format!("{unreachable},{}", cluster.endpoint(0));
+        let (code, stderr) = refused(&["snapshot", "save", text(&missing_path), "--endpoints", &endpoints]);
+        assert!(code == 1 && stderr.contains("cannot create"), "{code}: {stderr}");
         must(&["snapshot", "save", text(&file), "--endpoints", &endpoints]);
         cluster.stop();
     })
     .await
     .unwrap();
+
     let names = std::fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.filter(|name| name.to_string_lossy().contains("backup")).count(), 1, "no part is left");
 }

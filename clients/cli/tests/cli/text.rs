@@ -12,23 +12,24 @@ use serde_json::{Value, json};
 use crate::fixture::{BOUND, Cluster, free_ports, must, refused, tenure};
 
 /// Runs `tenure` with this standard input, and with arguments that need not be UTF-8.
-fn with_bytes(words: &[&[u8]], at: &str, input: &[u8]) -> Output {
+fn with_bytes(args: &[&[u8]], endpoint: &str, input: &[u8]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(words.iter().map(|word| OsStr::from_bytes(word))).env("TENURE_ENDPOINTS", at);
+    command.args(args.iter().map(|word| OsStr::from_bytes(word))).env("TENURE_ENDPOINTS", endpoint);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     output
 }
 
 #[test]
-fn a_transaction_stores_values_as_they_are_given() {
+fn txn_stores_values_verbatim() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    for (given, stored) in [
+    let endpoint = cluster.endpoint(0);
+
+    for (input, stored) in [
         ("  indented: true", "  indented: true"),
         ("trailing ", "trailing "),
         ("two\nlines\n", "two\nlines\n"),
@@ -36,76 +37,87 @@ fn a_transaction_stores_values_as_they_are_given() {
         (r#""in quotes""#, "in quotes"),
         (r#""line\n""#, "line\n"),
     ] {
-        must(&["txn", "--then", &format!("put conf {given}"), "--endpoints", &at]);
-        assert_eq!(must(&["get", "conf", "-o", "raw", "--endpoints", &at]), stored);
+        must(&["txn", "--then", &format!("put conf {input}"), "--endpoints", &endpoint]);
+        assert_eq!(must(&["get", "conf", "-o", "raw", "--endpoints", &endpoint]), stored);
     }
 
     // This transaction is written in etcdctl's syntax. The key `leader` exists, so nothing is
     // written.
-    must(&["put", "leader", "a", "--endpoints", &at]);
-    let take = ["txn", "--when", r#"absent("leader")"#, "--then", "put leader b", "--endpoints", &at];
-    assert_eq!(refused(&take).0, 1);
-    must(&["txn", "--when", r#"value("leader") = "a""#, "--then", r#"put "leader" "c""#, "--endpoints", &at]);
-    assert_eq!(must(&["get", "leader", "--endpoints", &at]), "c\n");
+    must(&["put", "leader", "a", "--endpoints", &endpoint]);
+    let acquire =
+        ["txn", "--when", r#"absent("leader")"#, "--then", "put leader b", "--endpoints", &endpoint];
+    assert_eq!(refused(&acquire).0, 1);
+    must(&[
+        "txn",
+        "--when",
+        r#"value("leader") = "a""#,
+        "--then",
+        r#"put "leader" "c""#,
+        "--endpoints",
+        &endpoint,
+    ]);
+    assert_eq!(must(&["get", "leader", "--endpoints", &endpoint]), "c\n");
 
     for (operation, readings) in [
         (r#"put leader "d" e"#, [r#""\"d\" e""#, r#""d e""#]),
         ("del leader other", [r#"del "leader other""#, r#"del "leader" "other""#]),
     ] {
-        let (code, complaint) = refused(&["txn", "--then", operation, "--endpoints", &at]);
-        assert!(code == 1 && readings.iter().all(|reading| complaint.contains(reading)), "{complaint}");
+        let (code, stderr) = refused(&["txn", "--then", operation, "--endpoints", &endpoint]);
+        assert!(code == 1 && readings.iter().all(|reading| stderr.contains(reading)), "{stderr}");
     }
-    assert_eq!(must(&["get", "leader", "--endpoints", &at]), "c\n");
-    let (code, complaint) = refused(&["txn", "--endpoints", &at]);
-    assert!(code == 1 && complaint.contains("--then"), "{complaint}");
+    assert_eq!(must(&["get", "leader", "--endpoints", &endpoint]), "c\n");
+    let (code, stderr) = refused(&["txn", "--endpoints", &endpoint]);
+    assert!(code == 1 && stderr.contains("--then"), "{stderr}");
     cluster.stop();
 }
 
 #[test]
-fn bytes_that_are_no_text_come_back_and_can_be_removed() {
+fn binary_keys_and_values_round_trip() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
+    let endpoint = cluster.endpoint(0);
     let value: Vec<u8> = (0..=255).chain([b'\n']).collect();
     let key = b"/binary/\xff";
-    with_bytes(&[b"put", key, b"-"], &at, &value);
-    assert_eq!(with_bytes(&[b"get", key, b"-o", b"raw"], &at, b"").stdout, value);
-    let old: Vec<u8> = value.iter().copied().chain([b'\n']).collect();
-    assert_eq!(with_bytes(&[b"get", key], &at, b"").stdout, old);
 
-    let listed = with_bytes(&[b"get", b"/binary/", b"--prefix", b"-o", b"json"], &at, b"").stdout;
+    with_bytes(&[b"put", key, b"-"], &endpoint, &value);
+    assert_eq!(with_bytes(&[b"get", key, b"-o", b"raw"], &endpoint, b"").stdout, value);
+    let with_newline: Vec<u8> = value.iter().copied().chain([b'\n']).collect();
+    assert_eq!(with_bytes(&[b"get", key], &endpoint, b"").stdout, with_newline);
+
+    let listed = with_bytes(&[b"get", b"/binary/", b"--prefix", b"-o", b"json"], &endpoint, b"").stdout;
     let listed: Value = serde_json::from_slice(&listed).unwrap();
     let hex = listed[0]["key"]["hex"].as_str().unwrap();
-    assert_eq!(with_bytes(&[b"get", b"--hex", hex.as_bytes(), b"-o", b"raw"], &at, b"").stdout, value);
-    assert_eq!(with_bytes(&[b"del", key], &at, b"").stdout, b"1 removed\n");
-    with_bytes(&[b"txn", b"--then", b"put k\xfe v\xff"], &at, b"");
-    assert_eq!(with_bytes(&[b"get", b"--hex", b"6bfe", b"-o", b"raw"], &at, b"").stdout, b"v\xff");
-    let (code, complaint) = refused(&["get", "--hex", "6bf", "--endpoints", &at]);
-    assert!(code == 1 && complaint.contains("two digits a byte"), "{complaint}");
+    assert_eq!(with_bytes(&[b"get", b"--hex", hex.as_bytes(), b"-o", b"raw"], &endpoint, b"").stdout, value);
+    assert_eq!(with_bytes(&[b"del", key], &endpoint, b"").stdout, b"1 removed\n");
+    with_bytes(&[b"txn", b"--then", b"put k\xfe v\xff"], &endpoint, b"");
+    assert_eq!(with_bytes(&[b"get", b"--hex", b"6bfe", b"-o", b"raw"], &endpoint, b"").stdout, b"v\xff");
+    let (code, stderr) = refused(&["get", "--hex", "6bf", "--endpoints", &endpoint]);
+    assert!(code == 1 && stderr.contains("two digits per byte"), "{stderr}");
     cluster.stop();
 }
 
 #[test]
-fn a_lease_in_json_is_what_the_next_command_takes() {
+fn lease_id_in_json_is_accepted_as_an_argument() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let granted = must(&["lease", "grant", "10m", "--endpoints", &at]);
-    must(&["put", "k/1", "v", "--lease", granted.trim(), "--endpoints", &at]);
-    must(&["put", "k/2", "v", "--endpoints", &at]);
-    let pairs = must(&["get", "k/", "--prefix", "-o", "json", "--endpoints", &at]);
+    let endpoint = cluster.endpoint(0);
+    let granted = must(&["lease", "grant", "10m", "--endpoints", &endpoint]);
+    must(&["put", "k/1", "v", "--lease", granted.trim(), "--endpoints", &endpoint]);
+    must(&["put", "k/2", "v", "--endpoints", &endpoint]);
+
+    let pairs = must(&["get", "k/", "--prefix", "-o", "json", "--endpoints", &endpoint]);
     let pairs: Value = serde_json::from_str(&pairs).unwrap();
-    let lease = pairs[0]["lease"].as_str().expect("text, which no reader rounds");
+    let lease = pairs[0]["lease"].as_str().expect("the lease ID is a string");
     assert_eq!(pairs[1]["lease"], json!(0));
-    let left = must(&["lease", "show", lease, "-o", "json", "--endpoints", &at]);
-    assert_eq!(serde_json::from_str::<Value>(&left).unwrap()["keys"], json!(["k/1"]));
+    let details = must(&["lease", "show", lease, "-o", "json", "--endpoints", &endpoint]);
+    assert_eq!(serde_json::from_str::<Value>(&details).unwrap()["keys"], json!(["k/1"]));
 
     let decimal = i64::from_str_radix(lease, 16).unwrap().to_string();
-    let (code, complaint) = refused(&["lease", "show", &decimal, "--endpoints", &at]);
-    assert!(code == 2 && complaint.contains(&format!("write {lease}")), "{complaint}");
-    for words in [["lease", "grant", "0"], ["lease", "grant", "0ms"]] {
-        let (code, complaint) = refused(&words);
-        assert!(code == 2 && complaint.contains("1s at the least"), "{complaint}");
+    let (code, stderr) = refused(&["lease", "show", &decimal, "--endpoints", &endpoint]);
+    assert!(code == 2 && stderr.contains(&format!("use {lease}")), "{stderr}");
+    for args in [["lease", "grant", "0"], ["lease", "grant", "0ms"]] {
+        let (code, stderr) = refused(&args);
+        assert!(code == 2 && stderr.contains("at least 1s"), "{stderr}");
     }
     cluster.stop();
 }
@@ -119,58 +131,62 @@ fn end_of(mut child: Child) -> Option<i32> {
         }
         if Instant::now() > deadline {
             child.kill().unwrap();
-            panic!("it goes on though nobody reads it");
+            panic!("the process is still running after its output was closed");
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
-fn a_watch_ends_when_nobody_reads_it_even_if_nothing_happens() {
+fn idle_watch_exits_when_stdout_closes() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    must(&["put", "k", "one", "--endpoints", &at]);
-    for what in [&["k", "--from", "1"][..], &["--locks"], &["--election", "e"], &["--service", "s"]] {
+    let endpoint = cluster.endpoint(0);
+    must(&["put", "k", "one", "--endpoints", &endpoint]);
+
+    for target in [&["k", "--from", "1"][..], &["--locks"], &["--election", "e"], &["--service", "s"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-        command.arg("watch").args(what).args(["--endpoints", &at]).stdin(Stdio::null());
-        let mut watching = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(watching.stdout.take().unwrap()).lines();
-        if what[0] == "k" {
+        command.arg("watch").args(target).args(["--endpoints", &endpoint]).stdin(Stdio::null());
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        if target[0] == "k" {
             assert!(lines.next().unwrap().unwrap().ends_with("k = one"));
         }
+
         drop(lines);
-        assert_eq!(end_of(watching), Some(0), "{what:?}");
+        assert_eq!(end_of(child), Some(0), "{target:?}");
     }
     cluster.stop();
 }
 
 #[test]
-fn what_others_named_stays_on_its_line_and_out_of_the_terminal() {
+fn output_escapes_control_characters_in_names() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
+    let endpoint = cluster.endpoint(0);
     let script = OsString::from("printf '\u{1b}]0;title\u{7}'\nsleep 120");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(["lock", "two\nlines", "--endpoints", &at, "--", "sh", "-c"]).arg(script);
-    let mut holding = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    command.args(["lock", "two\nlines", "--endpoints", &endpoint, "--", "sh", "-c"]).arg(script);
+    let mut holder = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let deadline = Instant::now() + BOUND;
-    while !must(&["ls", "locks", "--endpoints", &at]).contains("exclusive") {
+    while !must(&["ls", "locks", "--endpoints", &endpoint]).contains("exclusive") {
         assert!(Instant::now() < deadline, "the lock is not held");
     }
-    let table = must(&["ls", "locks", "--endpoints", &at]);
+
+    let table = must(&["ls", "locks", "--endpoints", &endpoint]);
     assert!(table.lines().count() == 2 && table.contains(r"two\nlines"), "{table}");
-    for words in [["why", "two\nlines"], ["show", "two\nlines"], ["ls", "sessions"], ["queue", "two\nlines"]]
-    {
-        let said = must(&[&words[..], &["--endpoints", &at]].concat());
-        let acts = |character: &char| character.is_control() && *character != '\n';
-        assert!(!said.chars().any(|character| acts(&character)), "{words:?}: {said:?}");
+    for args in [["why", "two\nlines"], ["show", "two\nlines"], ["ls", "sessions"], ["queue", "two\nlines"]] {
+        let stdout = must(&[&args[..], &["--endpoints", &endpoint]].concat());
+        let is_control = |character: &char| character.is_control() && *character != '\n';
+        assert!(!stdout.chars().any(|character| is_control(&character)), "{args:?}: {stdout:?}");
     }
-    let said = must(&["why", "two\nlines", "--endpoints", &at]);
-    assert!(said.lines().count() == 1 && said.contains(r"\x1b]0;title\x07"), "{said}");
-    let missing = tenure(&["get", "\u{1b}[31m\n", "--endpoints", &at]);
-    assert_eq!(missing.stderr, b"tenure: there is no key \\x1b[31m\\n\n");
-    holding.kill().unwrap();
-    holding.wait().unwrap();
+
+    let stdout = must(&["why", "two\nlines", "--endpoints", &endpoint]);
+    assert!(stdout.lines().count() == 1 && stdout.contains(r"\x1b]0;title\x07"), "{stdout}");
+    let missing = tenure(&["get", "\u{1b}[31m\n", "--endpoints", &endpoint]);
+    assert_eq!(missing.stderr, b"tenure: key \\x1b[31m\\n not found\n");
+
+    holder.kill().unwrap();
+    holder.wait().unwrap();
     cluster.stop();
 }

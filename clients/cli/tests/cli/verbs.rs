@@ -1,4 +1,4 @@
-//! Tests the verbs for keys, transactions, leases, watches and members.
+//! Tests the subcommands for keys, transactions, leases, watches and members.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -8,35 +8,36 @@ use serde_json::{Value, json};
 use crate::fixture::running::{Running, until};
 use crate::fixture::{Cluster, free_ports, must, refused, tenure};
 
-fn json_of(words: &[&str]) -> Value {
-    serde_json::from_str(&must(words)).unwrap()
+fn json_of(args: &[&str]) -> Value {
+    serde_json::from_str(&must(args)).unwrap()
 }
 
 #[test]
-fn keys_transactions_and_leases() {
+fn key_txn_and_lease_subcommands_work() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let at = at.as_str();
-    must(&["put", "jobs/1", "waiting", "--endpoints", at]);
-    let lease = must(&["lease", "grant", "10m", "--endpoints", at]).trim().to_owned();
-    must(&["put", "jobs/2", "running", "--lease", &lease, "--endpoints", at]);
-    assert_eq!(must(&["get", "jobs/1", "--endpoints", at]), "waiting\n");
-    let table = must(&["get", "jobs/", "--prefix", "--endpoints", at]);
+    let endpoint = cluster.endpoint(0);
+    let endpoint = endpoint.as_str();
+    must(&["put", "jobs/1", "waiting", "--endpoints", endpoint]);
+    let lease = must(&["lease", "grant", "10m", "--endpoints", endpoint]).trim().to_owned();
+    must(&["put", "jobs/2", "running", "--lease", &lease, "--endpoints", endpoint]);
+
+    assert_eq!(must(&["get", "jobs/1", "--endpoints", endpoint]), "waiting\n");
+    let table = must(&["get", "jobs/", "--prefix", "--endpoints", endpoint]);
     assert!(table.starts_with("KEY     VALUE    REVISION  LEASE\njobs/1  waiting"), "{table}");
-    let pairs = json_of(&["get", "jobs/", "--prefix", "-o", "json", "--endpoints", at]);
+    let pairs = json_of(&["get", "jobs/", "--prefix", "-o", "json", "--endpoints", endpoint]);
     assert_eq!((&pairs[1]["key"], &pairs[1]["value"]), (&json!("jobs/2"), &json!("running")));
-    let (code, complaint) = refused(&["get", "nothing", "--endpoints", at]);
-    assert!(code == 1 && complaint.contains("no key nothing"), "{code}: {complaint}");
+    let (code, stderr) = refused(&["get", "nothing", "--endpoints", endpoint]);
+    assert!(code == 1 && stderr.contains("key nothing not found"), "{code}: {stderr}");
 
-    let left = json_of(&["lease", "show", &lease, "-o", "json", "--endpoints", at]);
-    assert_eq!((&left["granted"], &left["keys"]), (&json!(600), &json!(["jobs/2"])));
-    assert!(must(&["lease", "ls", "--endpoints", at]).contains(&lease));
-    must(&["lease", "renew", &lease, "--endpoints", at]);
-    must(&["lease", "revoke", &lease, "--endpoints", at]);
-    assert_eq!(refused(&["lease", "show", &lease, "--endpoints", at]).0, 1);
+    let details = json_of(&["lease", "show", &lease, "-o", "json", "--endpoints", endpoint]);
+    assert_eq!((&details["granted"], &details["keys"]), (&json!(600), &json!(["jobs/2"])));
+    assert!(must(&["lease", "ls", "--endpoints", endpoint]).contains(&lease));
+    must(&["lease", "renew", &lease, "--endpoints", endpoint]);
+    must(&["lease", "revoke", &lease, "--endpoints", endpoint]);
+    assert_eq!(refused(&["lease", "show", &lease, "--endpoints", endpoint]).0, 1);
 
-    let take = [
+    let acquire = [
         "txn",
         "--when",
         "absent(leader)",
@@ -45,45 +46,49 @@ fn keys_transactions_and_leases() {
         "--else",
         "get leader",
         "--endpoints",
-        at,
+        endpoint,
     ];
-    must(&take);
-    let second = tenure(&take);
+    must(&acquire);
+    let second = tenure(&acquire);
     assert_eq!((second.status.code(), &second.stdout[..]), (Some(1), &b"leader = me too\n"[..]));
-    let (code, complaint) = refused(&["txn", "--when", "nonsense", "--endpoints", at]);
-    assert!(code == 1 && complaint.contains("nonsense"), "{code}: {complaint}");
-    assert_eq!(must(&["del", "jobs/", "--prefix", "--endpoints", at]), "1 removed\n");
+    let (code, stderr) = refused(&["txn", "--when", "nonsense", "--endpoints", endpoint]);
+    assert!(code == 1 && stderr.contains("nonsense"), "{code}: {stderr}");
+    assert_eq!(must(&["del", "jobs/", "--prefix", "--endpoints", endpoint]), "1 removed\n");
     cluster.stop();
 }
 
 #[test]
-fn what_was_watched_comes_a_line_each_into_a_pipe() {
+fn piped_watch_prints_one_line_per_event() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    must(&["put", "k/1", "one", "--endpoints", &at]);
+    let endpoint = cluster.endpoint(0);
+    must(&["put", "k/1", "one", "--endpoints", &endpoint]);
+
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(["watch", "k/", "--prefix", "--from", "1", "--endpoints", &at]);
-    let mut watching = command.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(watching.stdout.take().unwrap()).lines();
+    command.args(["watch", "k/", "--prefix", "--from", "1", "--endpoints", &endpoint]);
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut line = || lines.next().unwrap().unwrap();
+
     assert!(line().ends_with("put  k/1 = one"));
-    must(&["del", "k/1", "--endpoints", &at]);
+    must(&["del", "k/1", "--endpoints", &endpoint]);
     assert!(line().ends_with("del  k/1"));
-    watching.kill().unwrap();
-    watching.wait().unwrap();
+
+    child.kill().unwrap();
+    child.wait().unwrap();
     cluster.stop();
 }
 
 #[test]
-fn members_and_how_they_are() {
+fn member_list_and_status_report_each_member() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let members = json_of(&["member", "ls", "-o", "json", "--endpoints", &at]);
+    let endpoint = cluster.endpoint(0);
+    let members = json_of(&["member", "ls", "-o", "json", "--endpoints", &endpoint]);
     assert_eq!((&members[0]["name"], &members[0]["learner"]), (&json!("m1"), &json!(false)));
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
-    let output = tenure(&["endpoint", "status", "--endpoints", &format!("{at},{nobody}")]);
+
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
+    let output = tenure(&["endpoint", "status", "--endpoints", &format!("{endpoint},{unreachable}")]);
     let table = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(3));
     assert!(table.contains("leader") && table.contains("does not answer"), "{table}");
@@ -91,58 +96,97 @@ fn members_and_how_they_are() {
 }
 
 #[test]
-fn every_verb_explains_itself() {
+fn subcommand_help_includes_examples() {
     let help = must(&["--help"]);
     assert!(help.contains("Exit codes:") && !help.contains("__leash"));
-    for verb in [
+
+    for subcommand in [
         "lock", "sem", "elect", "register", "ls", "show", "why", "queue", "history", "break", "transfer",
         "drain",
     ] {
-        assert!(must(&[verb, "--help"]).contains("Examples:"), "{verb} has no examples");
+        assert!(must(&[subcommand, "--help"]).contains("Examples:"), "{subcommand} has no examples");
     }
-    for verb in ["watch", "get", "put", "del", "txn"] {
-        assert!(must(&[verb, "--help"]).contains("Examples:"), "{verb} has no examples");
+    for subcommand in ["watch", "get", "put", "del", "txn"] {
+        assert!(must(&[subcommand, "--help"]).contains("Examples:"), "{subcommand} has no examples");
     }
+
     for shell in ["bash", "zsh", "fish"] {
         assert!(must(&["completion", shell]).contains("lock"));
     }
 }
 
 #[test]
-fn files_are_made_from_keys_and_follow_them() {
+fn no_arguments_prints_help_and_exits_2() {
+    for environment in [None, Some(("TENURE_ENDPOINTS", "127.0.0.1:1"))] {
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_tenure")).env_clear().envs(environment).output().unwrap();
+
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains("Commands:\n") && stderr.contains("Exit codes:"), "{stderr}");
+    }
+}
+
+#[test]
+fn internal_subcommands_are_never_advertised() {
+    let mut texts = vec![must(&["--help"])];
+    for arg in ["supervise", "leash", "manul", "--dial-timeout=1"] {
+        texts.push(refused(&[arg]).1);
+    }
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        texts.push(must(&["completion", shell]));
+    }
+
+    let pages = tempfile::tempdir().unwrap();
+    must(&["manual", pages.path().to_str().unwrap()]);
+    assert!(pages.path().join("tenure-lock.1").exists());
+    for page in std::fs::read_dir(pages.path()).unwrap() {
+        texts.push(std::fs::read_to_string(page.unwrap().path()).unwrap());
+    }
+
+    for text in texts {
+        for internal in ["__supervise", "__leash", "manual"] {
+            assert!(!text.contains(internal), "{internal} appears in:\n{text}");
+        }
+    }
+}
+
+#[test]
+fn render_updates_files_when_keys_change() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let at = cluster.endpoint(0);
-    let at = at.as_str();
+    let endpoint = cluster.endpoint(0);
+    let endpoint = endpoint.as_str();
     let file = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
     let template = file("app.tpl");
-    let made = file("app.ini");
-    let told = file("told");
+    let rendered = file("app.ini");
+    let marker = file("told");
     std::fs::write(
         &template,
         "{% for name, value in keys(\"app/\") | items %}\n{{ name }}={{ value }}\r\n{% endfor %}\n",
     )
     .unwrap();
-    let pair = format!("{template}={made}");
-    must(&["put", "app/colour", "red", "--endpoints", at]);
-    assert_eq!(must(&["render", "--once", &pair, "--endpoints", at]), format!("wrote {made}\n"));
-    assert_eq!(std::fs::read_to_string(&made).unwrap(), "colour=red\r\n");
-    assert_eq!(must(&["render", "--once", &pair, "--endpoints", at]), "", "nothing has changed");
+    let pair = format!("{template}={rendered}");
 
-    let count = format!("echo >> {told}");
-    let following = Running::start(&["render", &pair, "--endpoints", at, "--", "sh", "-c", &count]);
-    // The program may not watch the key yet, so the value changes until a change is heard of.
+    must(&["put", "app/colour", "red", "--endpoints", endpoint]);
+    assert_eq!(must(&["render", "--once", &pair, "--endpoints", endpoint]), format!("wrote {rendered}\n"));
+    assert_eq!(std::fs::read_to_string(&rendered).unwrap(), "colour=red\r\n");
+    assert_eq!(must(&["render", "--once", &pair, "--endpoints", endpoint]), "", "nothing has changed");
+
+    let count = format!("echo >> {marker}");
+    let renderer = Running::start(&["render", &pair, "--endpoints", endpoint, "--", "sh", "-c", &count]);
+    // The watch may not have started yet, so keep writing until the file changes.
     until("the file follows", || {
-        must(&["put", "app/colour", "blue", "--endpoints", at]);
-        std::fs::read_to_string(&made).unwrap() == "colour=blue\r\n"
+        must(&["put", "app/colour", "blue", "--endpoints", endpoint]);
+        std::fs::read_to_string(&rendered).unwrap() == "colour=blue\r\n"
     });
-    until("the command is run", || std::fs::exists(&told).unwrap());
-    drop(following);
+    until("the command is run", || std::fs::exists(&marker).unwrap());
+    drop(renderer);
 
     std::fs::write(&template, "{{ key(\"app/size\") }}").unwrap();
-    let (code, complaint) = refused(&["render", "--once", &pair, "--endpoints", at]);
-    assert!(code == 1 && complaint.contains("line 1") && complaint.contains("default("), "{complaint}");
-    assert_eq!(std::fs::read_to_string(&made).unwrap(), "colour=blue\r\n", "the file stays");
-    assert_eq!(must(&["ui", "app", "--endpoints", at]), format!("http://{at}/ui/#/find/app\n"));
+    let (code, stderr) = refused(&["render", "--once", &pair, "--endpoints", endpoint]);
+    assert!(code == 1 && stderr.contains("line 1") && stderr.contains("default("), "{stderr}");
+    assert_eq!(std::fs::read_to_string(&rendered).unwrap(), "colour=blue\r\n", "the file stays");
+    assert_eq!(must(&["ui", "app", "--endpoints", endpoint]), format!("http://{endpoint}/ui/#/find/app\n"));
     cluster.stop();
 }
