@@ -1,17 +1,17 @@
-//! The configuration: reads what the operator wrote, and checks it before anything starts.
+//! The configuration: reads the operator's settings and validates them before anything starts.
 //!
 //! ```text
 //!  command line ──go_syntax──┐
-//!  TENURE_*, ETCD_* ─────────┼─sources──(wrapping, foreign: warned about, refused)──flags (types)──check──> Config
+//!  TENURE_*, ETCD_* ─────────┼─sources──(normalize, foreign: warnings and errors)───flags (types)──check──> Config
 //!  YAML ──────encoding─file──┘                                                                     └─────> Report
 //! ```
 //!
 //! Names, defaults and rules are etcd's, because operators reuse their unit files. Each text is
 //! parsed once (`flags`), and all values are validated together once (`check`), so users of a
-//! [`Config`] need no further checks. Every stage continues after a mistake, so that all mistakes
+//! [`Config`] need no further checks. Every stage continues after an error, so that all errors
 //! are reported together.
 //!
-//! The flags that count only at a member's first start (`--initial-*`) are validated by
+//! The flags that apply only at a member's first start (`--initial-*`) are validated by
 //! [`Config::bootstrap`]. A member that has data must start whatever these flags say.
 //!
 //! This module accesses no network, and reads files only through a function that its caller passes
@@ -86,17 +86,19 @@ pub fn read_with_files(
 ) -> Result<Invocation, Error> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let environment: Vec<(OsString, OsString)> = environment.into_iter().collect();
-    let json_asked = sources::json_asked(&arguments, &environment);
-    let unreadable = |error| Error { json_asked, ..error };
-    match sources::gather(arguments, environment, files).map_err(unreadable)? {
+    let json_requested = sources::json_asked(&arguments, &environment);
+    let with_format = |error| Error { json_asked: json_requested, ..error };
+
+    match sources::gather(arguments, environment, files).map_err(with_format)? {
         Asked::Help => Ok(Invocation::Print(Flags::help())),
         Asked::Version => Ok(Invocation::Print(version::text())),
         Asked::Manual => Ok(Invocation::Print(Flags::manual())),
         Asked::Run(sources) => match examined(sources) {
             Examined { config: Ok(config), warnings, .. } => Ok(Invocation::Run { config, warnings }),
             Examined { config: Err(errors), settings, .. } => {
-                let json_asked = settings.get("log-format").is_some_and(|given| given.value == "json");
-                Err(Error { json_asked, ..Error::first_of(errors) })
+                let json_requested =
+                    settings.get("log-format").is_some_and(|setting| setting.value == "json");
+                Err(Error { json_asked: json_requested, ..Error::first_of(errors) })
             }
         },
         Asked::Check(sources) => {
@@ -116,30 +118,34 @@ struct Examined {
 
 fn examined(sources: Sources) -> Examined {
     let Sources { settings, mut warnings, mut errors } = sources;
-    let mut readable: Vec<(&str, &str)> =
-        settings.iter().map(|(name, given)| (name.as_str(), given.value.as_str())).collect();
-    let mut unreadable = Vec::new();
-    readable.retain(|(name, value)| match Flags::read(std::iter::once((*name, *value))) {
+
+    // Parse each value separately, so that all invalid values are reported.
+    let mut valid: Vec<(&str, &str)> =
+        settings.iter().map(|(name, setting)| (name.as_str(), setting.value.as_str())).collect();
+    let mut invalid_flags = Vec::new();
+    valid.retain(|(name, value)| match Flags::read(std::iter::once((*name, *value))) {
         Ok(_) => true,
-        Err(refused) => {
-            errors.push(settings[*name].invalid(&refused.why));
-            unreadable.push(format!("--{name}"));
+        Err(invalid) => {
+            errors.push(settings[*name].invalid(&invalid.why));
+            invalid_flags.push(format!("--{name}"));
             false
         }
     });
-    let checked = match Flags::read(readable.into_iter()) {
+
+    let checked = match Flags::read(valid.into_iter()) {
         Ok(flags) => check::checked(flags, &mut warnings),
-        Err(refused) => Err(vec![Error::usage(format!("--{}: {}", refused.name, refused.why))]),
+        Err(invalid) => Err(vec![Error::usage(format!("--{}: {}", invalid.name, invalid.why))]),
     };
+
     let config = match checked {
         Ok(config) if errors.is_empty() => Ok(Box::new(config)),
         Ok(_) => Err(errors),
-        Err(more) => {
+        Err(check_errors) => {
             // An unreadable value was checked as its default, so errors that mention its flag are
             // dropped.
-            let is_of_its_own =
-                |error: &Error| !unreadable.iter().any(|flag| error.message.contains(flag.as_str()));
-            errors.extend(more.into_iter().filter(is_of_its_own));
+            let is_independent =
+                |error: &Error| !invalid_flags.iter().any(|flag| error.message.contains(flag.as_str()));
+            errors.extend(check_errors.into_iter().filter(is_independent));
             Err(errors)
         }
     };
@@ -292,7 +298,7 @@ pub struct Auth {
 /// Authentication of a new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum InitialAuth {
-    /// On, with a user `root` that has a client certificate and no password.
+    /// Enable authentication, with a user `root` that has a client certificate and no password.
     RootCertificate,
 }
 
@@ -304,7 +310,7 @@ pub enum AuditedCalls {
     All,
 }
 
-/// Kind of the token that a login gives.
+/// The type of authentication token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenKind {
     /// A token that the members sign with a key of their own. Its lifetime counts from its last
@@ -313,7 +319,7 @@ pub enum TokenKind {
         lifetime: Duration,
     },
     Jwt(JwtSettings),
-    /// Nothing: users have certificates.
+    /// No tokens: users authenticate by certificate.
     None,
 }
 
@@ -330,7 +336,7 @@ pub struct JwtSettings {
 /// First action of a member without data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum ClusterState {
-    /// Found the cluster, together with the other initial members.
+    /// Bootstrap the cluster together with the other initial members.
     New,
     /// Join a cluster that lists this member already.
     Existing,
@@ -363,9 +369,10 @@ impl Error {
     fn first_of(errors: Vec<Error>) -> Error {
         let more = errors.len().saturating_sub(1);
         let mut first =
-            errors.into_iter().next().unwrap_or_else(|| Error::usage("it cannot be read".to_owned()));
+            errors.into_iter().next().unwrap_or_else(|| Error::usage("invalid configuration".to_owned()));
         if more > 0 {
-            first.message += &format!("; {more} more: 'tenured config check' with the same flags says all");
+            first.message +=
+                &format!("; {more} more: run 'tenured config check' with the same flags to list all errors");
         }
         first
     }

@@ -39,8 +39,8 @@ impl Config {
         let bootstrap = self.initial_members()?;
         if self.force_new_cluster && bootstrap.members.len() > 1 {
             return Err(Error::check(format!(
-                "--force-new-cluster makes a cluster of one from a member's data, and {} has none; give the --data-dir of \
-                 the member that survived",
+                "--force-new-cluster requires existing data, but {} has none; set --data-dir to the \
+                 directory of the surviving member",
                 self.data_dir.display()
             )));
         }
@@ -55,6 +55,7 @@ impl Config {
             ClusterState::New => Names::All,
             ClusterState::Existing => Names::Known,
         };
+
         let bootstrap = match cluster {
             None => Bootstrap::alone(&self.name, advertise_peer_urls, token),
             Some(text) => Bootstrap::parse(text, names, &self.name, advertise_peer_urls, token),

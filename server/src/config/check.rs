@@ -28,28 +28,30 @@ const LOG_SEGMENT_BYTES_MOST: u64 = 1 << 30;
 /// Returns the configuration that the flags describe, or all errors. Adds a warning for each
 /// setting that is allowed but questionable.
 pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config, Vec<Error>> {
-    let Flags { member, clustering, limits, http, dns, checks, history, tls, security, observation, hazards } =
-        flags;
-    let mut wrong = Problems(Vec::new());
-    wrong.unless(!member.name.is_empty(), "--name is empty; give each member a name of its own");
-    warn_of_what_waits(&limits, &hazards, warnings);
-    let metrics_urls = observation.listen_metrics_urls.as_ref();
-    let listen = wrong.of(listen(&member, &clustering, metrics_urls, &tls, warnings));
+    let Flags { member, clustering, limits, http, dns, history, observation: observability, .. } = flags;
+    let mut errors = Problems(Vec::new());
+    errors.unless(!member.name.is_empty(), "--name is empty; each member needs a unique name");
+    warn_of_what_waits(&limits, &flags.hazards, warnings);
+
+    let metrics_urls = observability.listen_metrics_urls.as_ref();
+    let listen = errors.of(listen(&member, &clustering, metrics_urls, &flags.tls, warnings));
     let advertise_client_urls = given_or(clustering.advertise_client_urls.clone(), default_url(2379));
     let initial = initial(&clustering);
-    let speaks_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
-    warn_of_useless_urls(&advertise_client_urls, &initial.advertise_peer_urls, speaks_tls, warnings);
-    let request_limits = wrong.of(request_limits(&limits));
-    let raft = wrong.of(raft(&member, &clustering, limits.max_request_bytes));
-    let compaction = wrong.of(compaction(&history));
-    let auth = wrong.of(auth(&security));
-    wrong.of(logger(&observation));
-    let log = wrong.of(log(&observation));
+    let has_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
+    warn_of_useless_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
+
+    let request_limits = errors.of(request_limits(&limits));
+    let raft = errors.of(raft(&member, &clustering, limits.max_request_bytes));
+    let compaction = errors.of(compaction(&history));
+    let auth = errors.of(auth(&flags.security));
+    errors.of(logger(&observability));
+    let log = errors.of(log(&observability));
     let (Some(listen), Some(request_limits), Some(raft), Some(compaction), Some(auth), Some(log), []) =
-        (listen, request_limits, raft, compaction, auth, log, wrong.0.as_slice())
+        (listen, request_limits, raft, compaction, auth, log, errors.0.as_slice())
     else {
-        return Err(wrong.0);
+        return Err(errors.0);
     };
+
     Ok(Config {
         data_dir: match member.data_dir.as_deref() {
             None | Some("") => PathBuf::from(format!("{}.etcd", member.name)),
@@ -65,11 +67,11 @@ pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config
         auth,
         watch_progress_notify_interval: match history.watch_progress_notify_interval {
             Duration::ZERO => WATCH_PROGRESS_DEFAULT,
-            given => given,
+            value => value,
         },
         corrupt_check_time: history.corrupt_check_time,
-        warning_apply_duration: observation.warning_apply_duration,
-        warning_unary_request_duration: observation.warning_unary_request_duration,
+        warning_apply_duration: observability.warning_apply_duration,
+        warning_unary_request_duration: observability.warning_unary_request_duration,
         log,
         value_cache_bytes: member.value_cache_bytes,
         memory_locked: member.memory_mlock,
@@ -89,10 +91,10 @@ pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config
             domain: dns.dns_domain.0,
             names: dns.dns_names,
         },
-        check_networks: checks.check_networks,
+        check_networks: flags.checks.check_networks,
         advertise_client_urls,
         keepalive: keepalive(&limits),
-        force_new_cluster: hazards.force_new_cluster,
+        force_new_cluster: flags.hazards.force_new_cluster,
         initial,
     })
 }
@@ -101,8 +103,8 @@ pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config
 struct Problems(Vec<Error>);
 
 impl Problems {
-    fn unless(&mut self, right: bool, message: &str) {
-        if !right {
+    fn unless(&mut self, condition: bool, message: &str) {
+        if !condition {
             self.0.push(Error::check(message.to_owned()));
         }
     }
@@ -113,18 +115,23 @@ impl Problems {
 }
 
 /// Warns about flags that are understood but have no effect yet.
-fn warn_of_what_waits(limits: &LimitFlags, hazards: &HazardFlags, warnings: &mut Vec<String>) {
-    let waits = [
+fn warn_of_what_waits(limits: &LimitFlags, unsafe_flags: &HazardFlags, warnings: &mut Vec<String>) {
+    let ineffective = [
         (
             limits.grpc_keepalive_min_time != Duration::from_secs(5),
             "grpc-keepalive-min-time",
-            "no client is hung up on for pinging",
+            "clients are never disconnected for sending pings",
         ),
-        (hazards.unsafe_no_fsync, "unsafe-no-fsync", "a write is always on disk before it is acknowledged"),
+        (
+            unsafe_flags.unsafe_no_fsync,
+            "unsafe-no-fsync",
+            "a write is always on disk before it is acknowledged",
+        ),
     ];
-    for (given, flag, why) in waits {
-        if given {
-            warnings.push(format!("--{flag} has no effect: {why}"));
+
+    for (is_set, flag, reason) in ineffective {
+        if is_set {
+            warnings.push(format!("--{flag} has no effect: {reason}"));
         }
     }
 }
@@ -140,15 +147,15 @@ fn listen(
         let text = "--advertise-client-urls is required when --listen-client-urls is set explicitly";
         return Err(Error::check(text.to_owned()));
     }
+
     let mut client = given_or(member.listen_client_urls.clone(), default_listener(2379));
     if let Some(UrlList(more)) = &member.listen_client_http_urls {
-        warnings.push(
-            "--listen-client-http-urls: these addresses serve gRPC too, and the others HTTP".to_owned(),
-        );
+        warnings.push("--listen-client-http-urls: all client addresses serve both gRPC and HTTP".to_owned());
         client.extend(more.iter().cloned());
         client.sort();
         client.dedup();
     }
+
     let peer = given_or(member.listen_peer_urls.clone(), default_listener(2380));
     let metrics = metrics.map(|list| list.0.clone()).unwrap_or_default();
     let (client_tls, peer_tls) = super::tls::tls(tls, [&client, &metrics, &peer], warnings)?;
@@ -164,62 +171,73 @@ fn initial(clustering: &ClusteringFlags) -> InitialFlags {
     }
 }
 
-fn warn_of_useless_urls(client: &[Url], peer: &[Url], speaks_tls: bool, warnings: &mut Vec<String>) {
+fn warn_of_useless_urls(client: &[Url], peer: &[Url], has_tls: bool, warnings: &mut Vec<String>) {
     for (flag, urls) in [("--advertise-client-urls", client), ("--initial-advertise-peer-urls", peer)] {
         if let Some(url) = urls.iter().find(|url| url.is_unspecified()) {
-            warnings
-                .push(format!("{flag} has {url}, which nobody can call; give an address of this machine"));
+            warnings.push(format!(
+                "{flag} contains the wildcard address {url}; use a reachable address of this machine"
+            ));
         }
     }
-    if let Some(url) = client.iter().find(|url| url.scheme() == Scheme::Https && !speaks_tls) {
+
+    if let Some(url) = client.iter().find(|url| url.scheme() == Scheme::Https && !has_tls) {
         warnings.push(format!(
-            "--advertise-client-urls has {url}, but TLS is not spoken here without --cert-file; a proxy has to do it"
+            "--advertise-client-urls contains {url}, but TLS is disabled without --cert-file; a proxy \
+             must terminate TLS"
         ));
     }
 }
 
-fn raft(member: &MemberFlags, clustering: &ClusteringFlags, request: u64) -> Result<Raft, Error> {
-    let heartbeat = member.heartbeat_interval;
-    let election = member.election_timeout;
+fn raft(member: &MemberFlags, clustering: &ClusteringFlags, request_bytes_max: u64) -> Result<Raft, Error> {
+    check_raft_timing(member.heartbeat_interval, member.election_timeout).map_err(Error::check)?;
+
+    // An oversized request limit is reported by `request_limits`.
+    let segment_bytes_min = 2 * request_bytes_max.min(Limits::REQUEST_BYTES_MOST / 2);
+    if !(segment_bytes_min..=LOG_SEGMENT_BYTES_MOST).contains(&member.log_segment_bytes) {
+        return Err(Error::check(format!(
+            "--log-segment-bytes[{}] must be from {segment_bytes_min} (twice --max-request-bytes) to {}",
+            member.log_segment_bytes, LOG_SEGMENT_BYTES_MOST
+        )));
+    }
+
+    Ok(Raft {
+        heartbeat_interval: member.heartbeat_interval,
+        election_timeout: member.election_timeout,
+        pre_vote: clustering.pre_vote,
+        snapshot_count: match member.snapshot_count {
+            0 => SNAPSHOT_COUNT_DEFAULT,
+            count => count,
+        },
+        snapshot_catchup_entries: member.snapshot_catchup_entries,
+        log_segment_bytes: member.log_segment_bytes,
+    })
+}
+
+/// Validates the heartbeat interval and the election timeout. The error texts are etcd's.
+fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), String> {
     let heartbeat_ms = heartbeat.as_millis();
     let election_ms = election.as_millis();
-    let wrong = match () {
-        () if heartbeat_ms == 0 => Some(format!("--heartbeat-interval must be >0 (set to {heartbeat_ms}ms)")),
-        () if election_ms == 0 => Some(format!("--election-timeout must be >0 (set to {election_ms}ms)")),
-        () if heartbeat.saturating_mul(5) > election => Some(format!(
-            "--election-timeout[{election_ms}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat_ms}ms]"
-        )),
-        () if election > ELECTION_TIMEOUT_MOST => Some(format!(
+
+    if heartbeat_ms == 0 {
+        return Err(format!("--heartbeat-interval must be >0 (set to {heartbeat_ms}ms)"));
+    }
+    if election_ms == 0 {
+        return Err(format!("--election-timeout must be >0 (set to {election_ms}ms)"));
+    }
+
+    if heartbeat.saturating_mul(5) > election {
+        return Err(format!(
+            "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat_ms}ms]"
+        ));
+    }
+    if election > ELECTION_TIMEOUT_MOST {
+        return Err(format!(
             "--election-timeout[{election_ms}ms] is too long, and should be set less than {}ms",
             ELECTION_TIMEOUT_MOST.as_millis()
-        )),
-        // An oversized request limit is reported by `request_limits`.
-        () if !(2 * request.min(Limits::REQUEST_BYTES_MOST / 2)..=LOG_SEGMENT_BYTES_MOST)
-            .contains(&member.log_segment_bytes) =>
-        {
-            Some(format!(
-                "--log-segment-bytes[{}] must be from {} (twice --max-request-bytes) to {LOG_SEGMENT_BYTES_MOST}",
-                member.log_segment_bytes,
-                2 * request.min(Limits::REQUEST_BYTES_MOST / 2)
-            ))
-        }
-        () => None,
-    };
-    match wrong {
-        Some(message) => Err(Error::check(message)),
-        None => Ok(Raft {
-            heartbeat_interval: heartbeat,
-            election_timeout: election,
-            pre_vote: clustering.pre_vote,
-            snapshot_count: if member.snapshot_count == 0 {
-                SNAPSHOT_COUNT_DEFAULT
-            } else {
-                member.snapshot_count
-            },
-            snapshot_catchup_entries: member.snapshot_catchup_entries,
-            log_segment_bytes: member.log_segment_bytes,
-        }),
+        ));
     }
+    Ok(())
 }
 
 fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
@@ -231,12 +249,12 @@ fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
         )));
     }
 
-    for (flag, bytes, most) in [
+    for (flag, bytes, max) in [
         ("max-response-bytes", flags.max_response_bytes, Limits::RESPONSE_BYTES_MOST),
         ("response-budget-bytes", flags.response_budget_bytes, 1 << 40),
     ] {
-        if let Some(bytes) = bytes.filter(|bytes| !(1 << 20..=most).contains(bytes)) {
-            return Err(Error::check(format!("--{flag}[{bytes}] must be from 1MiB to {}GiB", most >> 30)));
+        if let Some(bytes) = bytes.filter(|bytes| !(1 << 20..=max).contains(bytes)) {
+            return Err(Error::check(format!("--{flag}[{bytes}] must be from 1MiB to {}GiB", max >> 30)));
         }
     }
 
@@ -245,7 +263,7 @@ fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
         response_budget_bytes: flags.response_budget_bytes,
         quota_bytes: match flags.quota_backend_bytes {
             0 => Some(Limits::QUOTA_BYTES_DEFAULT),
-            given => u64::try_from(given).ok(),
+            value => u64::try_from(value).ok(),
         },
         txn_ops_max: flags.max_txn_ops as usize,
         request_bytes_max: flags.max_request_bytes as usize,
@@ -269,17 +287,19 @@ fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
         "revision" => revisions(retention),
         "" => {
             return Err(Error::check(
-                "undefined auto-compaction-mode; it is periodic or revision".to_owned(),
+                "undefined auto-compaction-mode; expected periodic or revision".to_owned(),
             ));
         }
         other => {
-            let text = format!("unknown auto-compaction-mode {other:?}; it is periodic or revision");
+            let text = format!("unknown auto-compaction-mode {other:?}; expected periodic or revision");
             return Err(Error::check(text));
         }
     };
-    let auto = auto.map_err(|why| {
-        Error::check(format!("error parsing --auto-compaction-retention {retention:?}: {why}"))
+
+    let auto = auto.map_err(|reason| {
+        Error::check(format!("error parsing --auto-compaction-retention {retention:?}: {reason}"))
     })?;
+
     Ok(Compaction {
         auto,
         batch_limit: flags.compaction_batch_limit,
@@ -289,18 +309,18 @@ fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
 
 /// Parses a retention time. A bare number is a number of hours.
 fn periodic(retention: &str) -> Result<AutoCompaction, String> {
-    let kept = match retention.parse::<u32>() {
+    let retained = match retention.parse::<u32>() {
         Ok(hours) => Duration::from_secs(u64::from(hours) * 3600),
         Err(_) => tenure_units::duration(retention)?,
     };
-    Ok(if kept.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(kept) })
+    Ok(if retained.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(retained) })
 }
 
 fn revisions(retention: &str) -> Result<AutoCompaction, String> {
     match retention.parse::<i64>() {
         Ok(0) => Ok(AutoCompaction::Off),
-        Ok(kept) if kept > 0 => Ok(AutoCompaction::Revision(kept)),
-        Ok(_) | Err(_) => Err("in mode revision it is a number of revisions, for example 1000".to_owned()),
+        Ok(retained) if retained > 0 => Ok(AutoCompaction::Revision(retained)),
+        Ok(_) | Err(_) => Err("revision mode expects a number of revisions, for example 1000".to_owned()),
     }
 }
 
@@ -310,12 +330,15 @@ fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
     let tokens = match kind {
         "" => TokenKind::None,
         "simple" => TokenKind::Own { lifetime },
-        "jwt" => TokenKind::Jwt(jwt(options).map_err(|why| Error::check(format!("--auth-token: {why}")))?),
+        "jwt" => {
+            TokenKind::Jwt(jwt(options).map_err(|reason| Error::check(format!("--auth-token: {reason}")))?)
+        }
         other => {
             return Err(Error::check(format!("unknown --auth-token {other:?}; choose simple or jwt,...")));
         }
     };
-    let path = |given: &Option<String>| given.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from);
+
+    let path = |value: &Option<String>| value.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from);
     Ok(Auth {
         tokens,
         bcrypt_cost: flags.bcrypt_cost,
@@ -333,19 +356,21 @@ const JWT_LIFETIME: Duration = Duration::from_secs(300);
 fn jwt(options: &str) -> Result<JwtSettings, String> {
     let mut jwt =
         JwtSettings { method: String::new(), private_key: None, public_key: None, lifetime: JWT_LIFETIME };
+
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=').ok_or_else(|| format!("{option:?} is not NAME=VALUE"))? {
             ("sign-method", method) => method.clone_into(&mut jwt.method),
             ("priv-key", path) => jwt.private_key = Some(path.into()),
             ("pub-key", path) => jwt.public_key = Some(path.into()),
-            ("ttl", span) => jwt.lifetime = tenure_units::duration(span)?,
+            ("ttl", ttl) => jwt.lifetime = tenure_units::duration(ttl)?,
             (name, _) => {
                 return Err(format!(
-                    "unknown option {name:?}; there are sign-method, priv-key, pub-key and ttl"
+                    "unknown option {name:?}; valid options are sign-method, priv-key, pub-key and ttl"
                 ));
             }
         }
     }
+
     if jwt.method.is_empty() {
         return Err("jwt needs sign-method=..., such as sign-method=RS256,priv-key=FILE".to_owned());
     }
@@ -355,10 +380,8 @@ fn jwt(options: &str) -> Result<JwtSettings, String> {
 fn logger(flags: &ObservationFlags) -> Result<(), Error> {
     match flags.logger.as_str() {
         "zap" => Ok(()),
-        "capnslog" => {
-            Err(Error::check("--logger=capnslog is removed in v3.5; leave --logger out".to_owned()))
-        }
-        other => Err(Error::check(format!("unknown logger option {other:?}; leave --logger out"))),
+        "capnslog" => Err(Error::check("--logger=capnslog is removed in v3.5; omit --logger".to_owned())),
+        other => Err(Error::check(format!("unknown logger option {other:?}; omit --logger"))),
     }
 }
 
@@ -371,11 +394,12 @@ fn log(flags: &ObservationFlags) -> Result<logging::Settings, Error> {
         "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
         other => {
             let text = format!(
-                "unrecognized level: {other:?}; --log-level is debug, info, warn, error, panic or fatal"
+                "unrecognized level: {other:?}; --log-level must be debug, info, warn, error, panic or fatal"
             );
             return Err(Error::check(text));
         }
     };
+
     let mut outputs: Vec<Output> = Vec::new();
     for output in flags.log_outputs.split(',').map(str::trim) {
         let output = match output.to_ascii_lowercase().as_str() {
@@ -388,17 +412,18 @@ fn log(flags: &ObservationFlags) -> Result<logging::Settings, Error> {
             outputs.push(output);
         }
     }
+
     Ok(logging::Settings { level, format: flags.log_format, outputs })
 }
 
-fn given_or<U>(given: Option<UrlList<U>>, default: U) -> Vec<U> {
-    given.map_or_else(|| vec![default], |list| list.0)
+fn given_or<U>(value: Option<UrlList<U>>, default: U) -> Vec<U> {
+    value.map_or_else(|| vec![default], |list| list.0)
 }
 
 fn default_url(port: u16) -> Url {
-    Url::peer(&format!("http://localhost:{port}")).expect("a constant that the tests parse")
+    Url::peer(&format!("http://localhost:{port}")).expect("the default URL is valid")
 }
 
 fn default_listener(port: u16) -> ListenUrl {
-    ListenUrl::parse(&format!("http://localhost:{port}")).expect("a constant that the tests parse")
+    ListenUrl::parse(&format!("http://localhost:{port}")).expect("the default URL is valid")
 }

@@ -10,7 +10,7 @@ use super::http::items;
 /// address, so it must not lead to services that trust this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckNetworks {
-    /// All but this machine itself, its neighbours without a router, and multicast.
+    /// All except loopback, link-local and multicast addresses.
     Routed,
     /// These only.
     Listed(Vec<IpNet>),
@@ -41,11 +41,12 @@ fn embeds_v4(address: Ipv6Addr) -> bool {
 
 pub(super) fn networks(text: &str) -> Result<CheckNetworks, String> {
     let network = |text: &str| {
-        let alone = text.parse::<IpAddr>().map(IpNet::from);
-        text.parse::<IpNet>().or(alone).map_err(|_| {
-            format!("{text:?} is no network; write for example 10.0.0.0/8, or 127.0.0.1 for this machine")
+        let single_host = text.parse::<IpAddr>().map(IpNet::from);
+        text.parse::<IpNet>().or(single_host).map_err(|_| {
+            format!("invalid network {text:?}; expected a CIDR block such as 10.0.0.0/8, or an IP address")
         })
     };
+
     let listed: Vec<IpNet> = items(text).map(network).collect::<Result<_, _>>()?;
     Ok(if listed.is_empty() { CheckNetworks::Routed } else { CheckNetworks::Listed(listed) })
 }
@@ -61,11 +62,12 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_and_its_neighbours_must_be_listed() {
+    fn loopback_and_link_local_require_explicit_listing() {
         let routed = networks("").unwrap();
         for address in ["10.0.0.9", "192.168.1.1", "203.0.113.7", "2001:db8::1", "fd00::1"] {
             assert!(include(&routed, address), "{address}");
         }
+
         for address in [
             "127.0.0.1",
             "127.8.9.1",
@@ -85,6 +87,7 @@ mod tests {
         ] {
             assert!(!include(&routed, address), "{address}");
         }
+
         let listed = networks("127.0.0.1, 10.1.0.0/16").unwrap();
         assert!(include(&listed, "127.0.0.1") && include(&listed, "::ffff:10.1.2.3"));
         assert!(!include(&listed, "127.0.0.2") && !include(&listed, "10.2.0.1") && !include(&listed, "::1"));

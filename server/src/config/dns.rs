@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::http::items;
 
-/// Port that Consul's users know.
+/// The default port, which is also Consul's.
 const PORT: u16 = 8600;
 
 #[derive(Debug, Clone)]
@@ -16,19 +16,19 @@ pub struct Dns {
     pub names: Names,
 }
 
-/// Services and elections that the DNS shows, which knows no users.
+/// The services and elections that are exposed over DNS, which has no authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Names {
-    /// All, until the cluster asks for logins. Then none.
+    /// All while authentication is disabled, and none otherwise.
     WithoutLogins,
     /// Those whose names start with one of these.
     StartingWith(Vec<String>),
 }
 
 impl Names {
-    pub fn show(&self, name: &str, asks_for_logins: bool) -> bool {
+    pub fn show(&self, name: &str, auth_enabled: bool) -> bool {
         match self {
-            Names::WithoutLogins => !asks_for_logins,
+            Names::WithoutLogins => !auth_enabled,
             Names::StartingWith(prefixes) => prefixes.iter().any(|prefix| name.starts_with(prefix)),
         }
     }
@@ -45,7 +45,7 @@ pub(super) fn addresses(text: &str) -> Result<Addresses, String> {
         let plain = text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
         text.parse()
             .or(plain)
-            .map_err(|_| format!("{text:?} is no address; write for example 127.0.0.1:{PORT}"))
+            .map_err(|_| format!("invalid address {text:?}; expected IP[:PORT], such as 127.0.0.1:{PORT}"))
     };
     items(text).map(address).collect::<Result<_, _>>().map(Addresses)
 }
@@ -56,9 +56,11 @@ pub(super) fn domain(text: &str) -> Result<Domain, String> {
         (1..=63).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
-    match labels.iter().all(is_valid) && text.len() <= 128 {
-        true => Ok(Domain(labels)),
-        false => Err(format!("{text:?} is no domain; write for example tenure, or services.example.com")),
+
+    if labels.iter().all(is_valid) && text.len() <= 128 {
+        Ok(Domain(labels))
+    } else {
+        Err(format!("invalid domain {text:?}; expected a DNS name such as tenure or services.example.com"))
     }
 }
 
@@ -74,20 +76,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_may_lack_their_port() {
+    fn dns_addresses_and_domains_parse() {
         let listed = addresses("127.0.0.1, [::1], 10.0.0.1:53").unwrap().0;
         assert_eq!(listed, ["127.0.0.1:8600", "[::1]:8600", "10.0.0.1:53"].map(|text| text.parse().unwrap()));
         assert!(addresses("localhost").is_err());
+
         assert_eq!(domain("Services.Example.com.").unwrap().0, ["services", "example", "com"]);
         assert!(domain("").is_err() && domain("a..b").is_err() && domain("a b").is_err());
     }
 
     #[test]
-    fn names_are_shown_until_logins_are_asked_for() {
+    fn authentication_hides_unlisted_names() {
         let all = names("").unwrap();
         assert!(all.show("web", false) && !all.show("web", true));
-        let some = names("web, public/*").unwrap();
-        assert!(some.show("web-2", true) && some.show("public/db", true) && !some.show("billing", false));
+
+        let restricted = names("web, public/*").unwrap();
+        assert!(
+            restricted.show("web-2", true)
+                && restricted.show("public/db", true)
+                && !restricted.show("billing", false)
+        );
         assert!(names("*").unwrap().show("billing", true));
     }
 }

@@ -9,22 +9,25 @@ pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
         let text = String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2));
-        text.ok_or_else(|| format!("it begins as UTF-16 and does not go on so; {SAVE}"))
+        text.ok_or_else(|| format!("invalid UTF-16 after the byte-order mark; {SAVE}"))
     };
+
     match bytes.as_slice() {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(format!("it is UTF-32; {SAVE}")),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(format!("UTF-32 is not supported; {SAVE}")),
         [0xff, 0xfe] | [0xfe, 0xff] => {
-            Err(format!("it is not UTF-8, and of UTF-16 it has only the mark; {SAVE}"))
+            Err(format!("the file is not UTF-8 and contains only a UTF-16 byte-order mark; {SAVE}"))
         }
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0, _, ..] | [_, 0, ..] => Err(format!("it seems to be UTF-16 without a byte-order mark; {SAVE}")),
+        [0, _, ..] | [_, 0, ..] => {
+            Err(format!("the file appears to be UTF-16 without a byte-order mark; {SAVE}"))
+        }
         _ => match String::from_utf8(bytes) {
             Ok(text) => Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text)),
             Err(error) => {
                 let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
                 let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-                Err(format!("it is not UTF-8 in line {line}; {SAVE}"))
+                Err(format!("the file is not UTF-8 in line {line}; {SAVE}"))
             }
         },
     }
@@ -39,30 +42,31 @@ mod tests {
     }
 
     #[test]
-    fn what_editors_save_is_read() {
-        let meant = "name: m\u{fc}nchen\r\n";
+    fn utf8_and_utf16_with_bom_are_decoded() {
+        let expected = "name: m\u{fc}nchen\r\n";
         for bytes in [
-            meant.as_bytes().to_vec(),
-            format!("\u{feff}{meant}").into_bytes(),
-            utf16(meant, u16::to_le_bytes),
-            utf16(meant, u16::to_be_bytes),
+            expected.as_bytes().to_vec(),
+            format!("\u{feff}{expected}").into_bytes(),
+            utf16(expected, u16::to_le_bytes),
+            utf16(expected, u16::to_be_bytes),
         ] {
-            assert_eq!(text(bytes).as_deref(), Ok(meant));
+            assert_eq!(text(bytes).as_deref(), Ok(expected));
         }
+
         assert_eq!(text(Vec::new()).as_deref(), Ok(""));
     }
 
     #[test]
-    fn other_encodings_are_refused_with_their_cause() {
+    fn unsupported_encodings_are_rejected_with_a_reason() {
         let without_mark = utf16("name: a", u16::to_le_bytes)[2..].to_vec();
         for (bytes, cause) in [
             (b"a: b\nname: m\xfcnchen\n".to_vec(), "not UTF-8 in line 2"),
             (without_mark, "UTF-16 without a byte-order mark"),
             (b"\xff\xfe\0\0n\0\0\0".to_vec(), "UTF-32"),
-            (b"\xff\xfen\0a".to_vec(), "does not go on so"),
+            (b"\xff\xfen\0a".to_vec(), "invalid UTF-16"),
         ] {
-            let refused = text(bytes).expect_err(cause);
-            assert!(refused.contains(cause) && refused.contains("save it as UTF-8"), "{refused}");
+            let error = text(bytes).expect_err(cause);
+            assert!(error.contains(cause) && error.contains("save it as UTF-8"), "{error}");
         }
     }
 }

@@ -26,12 +26,12 @@ const OF_THE_COMMAND_LINE: [&str; 11] = [
 /// Removes the variables that are not settings. `TENURE_NAME` is removed with a warning if it is
 /// the name of the lock or election that the server was started under.
 pub(super) fn remove_foreign(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
-    let held = name_of_grant(variables);
+    let grant_name = name_of_grant(variables);
     variables.retain(|(variable, value)| {
-        if variable == "TENURE_NAME" && held.as_deref().is_some_and(|held| value == held) {
+        if variable == "TENURE_NAME" && grant_name.as_deref().is_some_and(|grant_name| value == grant_name) {
             warnings.push(format!(
-                "TENURE_NAME={value:?} is the lock or election that this server was started under, and not its name; to name it, \
-                 give --name"
+                "ignoring TENURE_NAME={value:?}, which names the lock or election that this server runs under; \
+                 use --name to set the member name"
             ));
             return false;
         }
@@ -61,17 +61,23 @@ mod tests {
     }
 
     #[test]
-    fn a_locks_name_is_not_this_servers() {
+    fn inherited_lock_name_is_not_the_member_name() {
         let key = Root::server().key(&["lock", "jobs/nightly", "holder", "1f", "2e"]);
         let guard = guard::text(&key, 7);
-        let told = |name| [("TENURE_GUARD", guard.as_str()), ("TENURE_NAME", name), ("TENURE_TOKEN", "7")];
-        assert_eq!(kept(&told("jobs/nightly")), (Vec::new(), 1));
-        assert_eq!(kept(&told("m1")), (vec!["TENURE_NAME".to_owned()], 0), "an operator's own");
+        let environment =
+            |name| [("TENURE_GUARD", guard.as_str()), ("TENURE_NAME", name), ("TENURE_TOKEN", "7")];
+
+        assert_eq!(kept(&environment("jobs/nightly")), (Vec::new(), 1));
+        assert_eq!(
+            kept(&environment("m1")),
+            (vec!["TENURE_NAME".to_owned()], 0),
+            "a name set by the operator is kept"
+        );
         assert_eq!(kept(&[("TENURE_NAME", "jobs/nightly")]).0, ["TENURE_NAME"]);
     }
 
     #[test]
-    fn certificates_of_the_command_line_are_not_this_servers() {
+    fn client_certificate_variables_are_ignored() {
         let files = ["TENURE_CACERT", "TENURE_CERT", "TENURE_KEY"].map(|name| (name, "file.pem"));
         assert_eq!(kept(&files), (Vec::new(), 0));
         assert_eq!(kept(&[("TENURE_CERT_FILE", "file.pem")]).0, ["TENURE_CERT_FILE"]);

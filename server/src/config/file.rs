@@ -72,24 +72,30 @@ const SECTIONS: &[(&str, &str, &str)] = &[
 
 /// Parses the text of a file. `known` contains every flag that a file may set, with its kind.
 pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, Vec<Complaint>) {
-    let mut reading = Reading { known, entries: Vec::new(), complaints: Vec::new() };
+    let mut reader = Reading { known, entries: Vec::new(), complaints: Vec::new() };
     match tree(text) {
         Ok(None) => {}
-        Ok(Some(Node { what: What::Mapping(pairs), .. })) => reading.top(pairs),
+        Ok(Some(Node { what: What::Mapping(pairs), .. })) => reader.top(pairs),
         Ok(Some(Node { line, .. })) => {
-            let text = format!("the file is not a mapping; write key: value, a line each{}", odd_blank(text));
-            reading.complain(line, text);
+            let text = format!(
+                "the file is not a mapping; expected one key: value pair per line{}",
+                odd_blank(text)
+            );
+            reader.complain(line, text);
         }
-        Err(Complaint { line, text: why }) => reading.complain(line, why + &odd_blank(text)),
+        Err(Complaint { line, text: reason }) => reader.complain(line, reason + &odd_blank(text)),
     }
-    (reading.entries, reading.complaints)
+
+    (reader.entries, reader.complaints)
 }
 
 /// Returns a hint if the text has a non-breaking space, which is invisible and common in text
 /// copied from web pages.
 fn odd_blank(text: &str) -> String {
     match text.lines().position(|line| line.contains('\u{a0}')) {
-        Some(before) => format!("; line {} has a non-breaking space: write an ordinary one", before + 1),
+        Some(index) => {
+            format!("; line {} has a non-breaking space: replace it with a regular space", index + 1)
+        }
         None => String::new(),
     }
 }
@@ -111,29 +117,32 @@ impl Reading<'_> {
             } else {
                 let sections = SECTIONS.iter().map(|(section, ..)| *section);
                 let candidates = self.known.keys().map(String::as_str).chain(sections);
-                let near = nearest(&pair.key, candidates);
-                self.complain(pair.line, unknown(&pair.key, near));
+                let suggestion = nearest(&pair.key, candidates);
+                self.complain(pair.line, unknown(&pair.key, suggestion));
             }
         }
     }
 
     fn section(&mut self, section: Pair) {
-        let within = match section.value.what {
+        let entries = match section.value.what {
             What::Mapping(pairs) => pairs,
             What::Scalar { text, plain } if plain && is_null(&text) => return,
             What::Scalar { .. } | What::List(_) => {
                 let text =
-                    format!("{} is a section: write key: value below it, each line indented", section.key);
+                    format!("{} is a section: expected indented key: value pairs below it", section.key);
                 return self.complain(section.line, text);
             }
         };
-        for pair in self.without_repetition(within, &section.key) {
+
+        for pair in self.without_repetition(entries, &section.key) {
             let path = format!("{}.{}", section.key, pair.key);
-            let own = || SECTIONS.iter().filter(|(name, ..)| *name == section.key);
-            match own().find(|(_, key, _)| *key == pair.key) {
+            let section_keys = || SECTIONS.iter().filter(|(name, ..)| *name == section.key);
+            match section_keys().find(|(_, key, _)| *key == pair.key) {
                 Some((_, _, flag)) => self.setting((*flag).to_owned(), path, pair.value),
-                None => self
-                    .complain(pair.line, unknown(&path, nearest(&pair.key, own().map(|(_, key, _)| *key)))),
+                None => self.complain(
+                    pair.line,
+                    unknown(&path, nearest(&pair.key, section_keys().map(|(_, key, _)| *key))),
+                ),
             }
         }
     }
@@ -145,24 +154,24 @@ impl Reading<'_> {
             Ok(Some(value)) => self.entries.push(Entry { flag, key, value, line }),
             // Like etcd, a key without a value leaves the default.
             Ok(None) => {}
-            Err(why) => self.complain(line, format!("{key} {why}")),
+            Err(reason) => self.complain(line, format!("{key} {reason}")),
         }
     }
 
     fn without_repetition(&mut self, pairs: Vec<Pair>, section: &str) -> Vec<Pair> {
-        let mut once: Vec<Pair> = Vec::new();
+        let mut unique: Vec<Pair> = Vec::new();
         for pair in pairs {
-            match once.iter().find(|other| other.key == pair.key) {
-                None => once.push(pair),
+            match unique.iter().find(|other| other.key == pair.key) {
+                None => unique.push(pair),
                 Some(first) => {
                     let dot = if section.is_empty() { "" } else { "." };
-                    let text =
-                        format!("{section}{dot}{} is given twice, in line {} already", pair.key, first.line);
+                    let text = format!("{section}{dot}{} is already set on line {}", pair.key, first.line);
                     self.complain(pair.line, text);
                 }
             }
         }
-        once
+
+        unique
     }
 
     fn complain(&mut self, line: usize, text: String) {
@@ -172,26 +181,26 @@ impl Reading<'_> {
 
 fn unknown(key: &str, nearest: Option<&str>) -> String {
     match nearest {
-        Some(near) => format!("unknown key {key}; did you mean {near}?"),
+        Some(suggestion) => format!("unknown key {key}; did you mean {suggestion}?"),
         None => format!("unknown key {key}; keys are the names of flags"),
     }
 }
 
 /// Returns the value as a command line would have it, or `None` if there is no value.
-fn text_of(what: What, kind: Kind) -> Result<Option<String>, &'static str> {
-    match what {
-        What::Mapping(_) => Err("takes a value and has keys below it"),
+fn text_of(content: What, kind: Kind) -> Result<Option<String>, &'static str> {
+    match content {
+        What::Mapping(_) => Err("must be a value, not a mapping"),
         What::List(items) if kind == Kind::List => {
             let mut texts = Vec::new();
             for item in items {
                 match item.what {
                     What::Scalar { text, .. } => texts.push(text),
-                    What::List(_) | What::Mapping(_) => return Err("takes a list of single values"),
+                    What::List(_) | What::Mapping(_) => return Err("must be a list of scalars"),
                 }
             }
             Ok(Some(texts.join(",")))
         }
-        What::List(_) => Err("takes one value and has a list"),
+        What::List(_) => Err("must be a single value, not a list"),
         What::Scalar { text, plain: true } if is_null(&text) => Ok(None),
         What::Scalar { text, plain } => Ok(Some(match kind {
             // Like etcd's file, a bare number is in nanoseconds, Go's representation of a duration.
@@ -217,8 +226,8 @@ fn is_null(text: &str) -> bool {
 /// Returns the candidate with the smallest edit distance, unless that exceeds a third of the word's
 /// length.
 pub(super) fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let (distance, near) = candidates.map(|candidate| (edits(word, candidate), candidate)).min()?;
-    (distance <= word.len().max(3) / 3).then_some(near)
+    let (distance, suggestion) = candidates.map(|candidate| (edits(word, candidate), candidate)).min()?;
+    (distance <= word.len().max(3) / 3).then_some(suggestion)
 }
 
 /// Returns the edit distance: the number of letters to insert, delete or replace to turn one word
@@ -270,14 +279,12 @@ fn tree(text: &str) -> Result<Option<Node>, Complaint> {
             Event::StreamEnd => break,
             Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
             _ if root.is_some() => {
-                return Err(Complaint {
-                    line,
-                    text: "a second document begins here; one is read".to_owned(),
-                });
+                return Err(Complaint { line, text: "multiple YAML documents are not supported".to_owned() });
             }
-            begun => root = Some(events.node(begun, line, 1)?),
+            start_event => root = Some(events.node(start_event, line, 1)?),
         }
     }
+
     Ok(root.filter(|node| !matches!(&node.what, What::Scalar { text, plain: true } if is_null(text))))
 }
 
@@ -288,19 +295,20 @@ impl<'a> Events<'a> {
         match self.0.next_event() {
             Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
             Some(Err(error)) => {
-                let text = format!("this is not YAML: {}", error.info());
+                let text = format!("invalid YAML: {}", error.info());
                 Err(Complaint { line: error.marker().line(), text })
             }
             None => Ok((Event::StreamEnd, 0)),
         }
     }
 
-    fn node(&mut self, begun: Event<'a>, line: usize, depth: usize) -> Result<Node, Complaint> {
-        let refused = |text: &str| Err(Complaint { line, text: text.to_owned() });
+    fn node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, Complaint> {
+        let reject = |text: &str| Err(Complaint { line, text: text.to_owned() });
         if depth > DEPTH_MAX {
-            return refused("no setting lies this deep");
+            return reject("the value is nested too deeply");
         }
-        let what = match begun {
+
+        let content = match start_event {
             Event::Scalar(text, style, ..) => {
                 What::Scalar { text: text.into_owned(), plain: style == ScalarStyle::Plain }
             }
@@ -324,15 +332,15 @@ impl<'a> Events<'a> {
                             pairs.push(Pair { key: key.into_owned(), line, value });
                         }
                         (_, line) => {
-                            return Err(Complaint { line, text: "a key is a plain word".to_owned() });
+                            return Err(Complaint { line, text: "a key must be a scalar".to_owned() });
                         }
                     }
                 }
             }
-            Event::Alias(_) => return refused("aliases (*) are not read; write the value itself"),
-            _ => return refused("the document ends where a value should stand"),
+            Event::Alias(_) => return reject("aliases (*) are not supported; repeat the value"),
+            _ => return reject("unexpected end of document; expected a value"),
         };
-        Ok(Node { line, what })
+        Ok(Node { line, what: content })
     }
 }
 
@@ -357,23 +365,24 @@ mod tests {
             ("peer-client-cert-auth", Kind::Boolean),
         ];
         let known = known.map(|(name, kind)| (name.to_owned(), kind)).into_iter().collect();
-        let (entries, complaints) = read(text, &known);
+
+        let (entries, errors) = read(text, &known);
         (
             entries.into_iter().map(|entry| (entry.flag, entry.value, entry.line)).collect(),
-            complaints.into_iter().map(|complaint| (complaint.line, complaint.text)).collect(),
+            errors.into_iter().map(|error| (error.line, error.text)).collect(),
         )
     }
 
     fn settings(text: &str) -> Vec<Set> {
-        let (entries, complaints) = read_with(text);
-        assert!(complaints.is_empty(), "{complaints:?}");
+        let (entries, errors) = read_with(text);
+        assert!(errors.is_empty(), "{errors:?}");
         entries
     }
 
     fn complaint(text: &str) -> (usize, String) {
-        let (_, mut complaints) = read_with(text);
-        assert_eq!(complaints.len(), 1, "{complaints:?}");
-        complaints.remove(0)
+        let (_, mut errors) = read_with(text);
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        errors.remove(0)
     }
 
     fn set(flag: &str, value: &str, line: usize) -> Set {
@@ -381,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_those_of_a_command_line() {
+    fn yaml_values_convert_to_flag_values() {
         let text = "# a comment\nname: 'a b'\ndata-dir:\n\npre-vote: off\ncorrupt-check-time: 600000000000\n\
                     heartbeat-interval: 100\nlog-outputs: [stderr, /x.log]\n";
         let expected = [
@@ -392,14 +401,16 @@ mod tests {
             set("log-outputs", "stderr,/x.log", 8),
         ];
         assert_eq!(settings(text), expected);
+
         assert_eq!(settings("corrupt-check-time: 1h30m"), [set("corrupt-check-time", "1h30m", 1)]);
         assert_eq!(settings("name: 'null'"), [set("name", "null", 1)]);
         assert_eq!(
             settings(r#"{"name": "j", "pre-vote": false}"#),
             [set("name", "j", 1), set("pre-vote", "false", 1)]
         );
-        for nothing in ["", "---\n", "# nothing\n", "~", "name: ~", "client-transport-security:\n"] {
-            assert_eq!(settings(nothing), [], "{nothing:?}");
+
+        for empty in ["", "---\n", "# nothing\n", "~", "name: ~", "client-transport-security:\n"] {
+            assert_eq!(settings(empty), [], "{empty:?}");
         }
     }
 
@@ -410,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn complaints_name_the_line_and_what_was_meant() {
+    fn errors_include_line_and_suggestion() {
         let cases = [
             (
                 "name: a\nhartbeat-interval: 1",
@@ -431,29 +442,34 @@ mod tests {
             (
                 "client-transport-security: c",
                 1,
-                "client-transport-security is a section: write key: value below it, each line indented",
+                "client-transport-security is a section: expected indented key: value pairs below it",
             ),
-            ("name: a\nname: b", 2, "name is given twice, in line 1 already"),
-            ("name: [a]", 1, "name takes one value and has a list"),
-            ("name:\n  a: b", 2, "name takes a value and has keys below it"),
-            ("- name", 1, "the file is not a mapping; write key: value, a line each"),
-            ("name: a\n---\nname: b", 3, "a second document begins here; one is read"),
-            ("name: &a x\ndata-dir: *a", 2, "aliases (*) are not read; write the value itself"),
-            ("log-outputs: [[[[[[a]]]]]]", 1, "no setting lies this deep"),
+            ("name: a\nname: b", 2, "name is already set on line 1"),
+            ("name: [a]", 1, "name must be a single value, not a list"),
+            ("name:\n  a: b", 2, "name must be a value, not a mapping"),
+            ("- name", 1, "the file is not a mapping; expected one key: value pair per line"),
+            ("name: a\n---\nname: b", 3, "multiple YAML documents are not supported"),
+            ("name: &a x\ndata-dir: *a", 2, "aliases (*) are not supported; repeat the value"),
+            ("log-outputs: [[[[[[a]]]]]]", 1, "the value is nested too deeply"),
         ];
+
         for (text, line, expected) in cases {
             assert_eq!(complaint(text), (line, expected.to_owned()), "{text}");
         }
+
         let (_, text) = complaint("pre-vote: true\nname:\u{a0}a\n");
-        assert!(text.ends_with("; line 2 has a non-breaking space: write an ordinary one"), "{text}");
+        assert!(
+            text.ends_with("; line 2 has a non-breaking space: replace it with a regular space"),
+            "{text}"
+        );
         let (line, text) = complaint("name: a\n  data-dir: 'x");
-        assert!(line >= 2 && text.starts_with("this is not YAML: "), "{line} {text}");
+        assert!(line >= 2 && text.starts_with("invalid YAML: "), "{line} {text}");
     }
 
     #[test]
-    fn all_is_complained_of_at_once() {
-        let (entries, complaints) = read_with("nam: a\ndata-dir: d\npre-vot: true\nname: [x]\n");
+    fn all_file_errors_are_reported_together() {
+        let (entries, errors) = read_with("nam: a\ndata-dir: d\npre-vot: true\nname: [x]\n");
         assert_eq!(entries, [set("data-dir", "d", 2)]);
-        assert_eq!(complaints.iter().map(|(line, _)| *line).collect::<Vec<_>>(), [1, 3, 4]);
+        assert_eq!(errors.iter().map(|(line, _)| *line).collect::<Vec<_>>(), [1, 3, 4]);
     }
 }

@@ -11,7 +11,7 @@ use tenure_data::urls::Url;
 use tenure_units::{boolean, bytes, duration, milliseconds, signed_bytes};
 
 use super::checks::{CheckNetworks, networks};
-use super::dns::{Addresses, Domain, Names, addresses, domain, names as names_shown};
+use super::dns::{Addresses, Domain, Names, addresses, domain, names as exposed_names};
 use super::go_syntax::Kind;
 use super::http::{Hosts, Origins, hosts, origins};
 use super::urls::{ListenUrl, UrlList, advertised_list, listen_client_list, listen_list, peer_list};
@@ -26,19 +26,19 @@ tenured [flags]
 
 const EXAMPLES: &str = "\
 Flags are written --name=value, --name value or -name value; booleans --flag or --flag=false.
-Durations are 300ms, 5s, 1h30m; sizes 512MB (thousands) or 2GiB (of 1024).
-Every flag is also read from the environment: --data-dir from TENURE_DATA_DIR, else from ETCD_DATA_DIR.
-In a file (YAML, --config-file) the same names stand before a colon; there, as in etcd, a bare number for a duration is
-nanoseconds, and flags and variables beside the file do not count. 'tenured config check' says what would be used.
-Flags of etcd that have no meaning here are accepted with a warning.
+Durations are written 300ms, 5s or 1h30m; sizes 512MB (decimal) or 2GiB (binary).
+Every flag is also read from the environment: --data-dir from TENURE_DATA_DIR, or else from ETCD_DATA_DIR.
+A YAML file (--config-file) uses the flag names as keys. As in etcd, a bare number for a duration means
+nanoseconds there, and other flags and variables are ignored. 'tenured config check' prints the settings.
+etcd flags that do not apply to Tenure are accepted with a warning.
 
 Examples:
-  One member, for trying things out:
+  One member, for local testing:
     tenured
-  One member that others can reach:
+  One member that accepts remote clients:
     tenured --name a --data-dir /var/lib/tenure \\
       --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://10.0.0.1:2379
-  The first of three members (the others alike, with their own name and addresses):
+  The first of three members (start the others with their own names and addresses):
     tenured --name a --data-dir /var/lib/tenure \\
       --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379 \\
       --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380 \\
@@ -77,7 +77,7 @@ pub(super) struct Flags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Member")]
 pub(super) struct MemberFlags {
-    /// A YAML file to read all settings from. Flags and variables beside it do not count.
+    /// YAML file to read all settings from. Other flags and environment variables are then ignored.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub config_file: Option<String>,
     /// This member's name, unique in the cluster.
@@ -86,76 +86,80 @@ pub(super) struct MemberFlags {
     /// Directory for this member's data [default: ${name}.etcd]
     #[arg(long, value_name = "DIRECTORY", value_parser = text)]
     pub data_dir: Option<String>,
-    /// Directory for the Raft log, if it has a disk of its own [default: within the data directory]
+    /// Directory for the Raft log, if it is on a separate disk [default: within the data directory]
     #[arg(long, value_name = "DIRECTORY", value_parser = text)]
     pub wal_dir: Option<String>,
-    /// URLs to listen on for other members; 0.0.0.0 accepts IPv4 and IPv6 [default: http://localhost:2380]
+    /// URLs to listen on for other members; 0.0.0.0 accepts IPv4 and IPv6 [default:
+    /// http://localhost:2380]
     #[arg(long, value_name = "URLS", value_parser = listen_list)]
     pub listen_peer_urls: Option<UrlList<ListenUrl>>,
-    /// URLs to listen on for clients; 0.0.0.0 accepts IPv4 and IPv6; unix:///run/tenure.sock for programs on this machine
-    /// [default: http://localhost:2379]
+    /// URLs to listen on for clients; 0.0.0.0 accepts IPv4 and IPv6; unix:///run/tenure.sock is a
+    /// Unix socket [default: http://localhost:2379]
     #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
     pub listen_client_urls: Option<UrlList<ListenUrl>>,
-    /// More addresses to listen on for clients, meant for HTTP only by etcd; here they serve gRPC too.
+    /// Additional URLs to listen on for clients. Unlike in etcd, they serve gRPC as well as HTTP.
     #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
     pub listen_client_http_urls: Option<UrlList<ListenUrl>>,
-    /// Let other processes that ask for it listen on the same ports (SO_REUSEPORT).
+    /// Set SO_REUSEPORT on listeners, so that other processes can bind the same ports.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub socket_reuse_port: bool,
     /// Time between heartbeats of the leader, in milliseconds.
     #[arg(long, default_value = "100", value_name = "MS", value_parser = milliseconds)]
     pub heartbeat_interval: Duration,
-    /// Time a member waits for a leader before it starts an election, in milliseconds. At least five heartbeats.
+    /// Time a member waits for a leader before it starts an election, in milliseconds. At least
+    /// five heartbeats.
     #[arg(long, default_value = "1000", value_name = "MS", value_parser = milliseconds)]
     pub election_timeout: Duration,
-    /// Log entries applied between two snapshots (0: the default). A snapshot here only makes what is written anyway
-    /// durable, and lets the log before it go.
+    /// Number of applied log entries between snapshots (0: the default). A snapshot only syncs the
+    /// store, so that the log can be truncated.
     #[arg(long, default_value = "100000", value_name = "COUNT")]
     pub snapshot_count: u64,
-    /// Log entries kept behind a snapshot, so that a slow member need not fetch the snapshot.
+    /// Number of log entries to retain after a snapshot, so that slow followers can catch up from
+    /// the log.
     #[arg(long, default_value = "5000", value_name = "COUNT")]
     pub snapshot_catchup_entries: u64,
     /// Maximum size of one file of the Raft log; at least twice --max-request-bytes. Not in etcd.
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = bytes)]
     pub log_segment_bytes: u64,
-    /// Memory for the newest values of keys (0: none, all are read from disk). The other caches take 81 MiB in addition, and less if
-    /// this is below 128MiB. Not in etcd.
+    /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 81 MiB
+    /// more, and less if this is below 128MiB. Not in etcd.
     #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = bytes)]
     pub value_cache_bytes: u64,
-    /// Keep all memory from being swapped out (mlockall); refuses to start if that is not allowed.
+    /// Lock all memory to prevent swapping (mlockall). Startup fails if that is not permitted.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub memory_mlock: bool,
-    /// Threads that serve clients, beside one that orders changes; with 1, that one serves clients too. By default one for each
-    /// core, at most 8, and 1 on machines with fewer than 4 cores. Not in etcd.
+    /// Number of threads that serve clients, in addition to the Raft thread; with 1, a single
+    /// thread does both. Defaults to the number of cores, at most 8, or to 1 with fewer than 4
+    /// cores. Not in etcd.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub runtime_threads: Option<u16>,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Clustering (initial-* count only until the data directory exists)")]
+#[command(next_help_heading = "Clustering (initial-* apply only until the data directory exists)")]
 pub(super) struct ClusteringFlags {
-    /// This member's peer URLs as the others call them [default: http://localhost:2380]
+    /// Peer URLs to advertise to the other members [default: http://localhost:2380]
     #[arg(long, value_name = "URLS", value_parser = peer_list)]
     pub initial_advertise_peer_urls: Option<UrlList<Url>>,
-    /// All members to begin with, as name=url pairs [default: ${name}=${initial-advertise-peer-urls}]
+    /// Initial cluster members, as name=url pairs [default: ${name}=${initial-advertise-peer-urls}]
     #[arg(long, value_name = "NAME=URL,...", value_parser = text)]
     pub initial_cluster: Option<String>,
-    /// `new` to found a cluster, `existing` to join one that already lists this member.
+    /// `new` to bootstrap a cluster, `existing` to join one that already lists this member.
     #[arg(long, default_value = "new", value_name = "STATE")]
     pub initial_cluster_state: super::ClusterState,
-    /// Keeps clusters that were founded with the same URLs apart.
+    /// Token that distinguishes clusters that were bootstrapped with the same URLs.
     #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN", value_parser = text)]
     pub initial_cluster_token: String,
-    /// This member's client URLs as clients call them [default: http://localhost:2379]
+    /// URLs to advertise to clients [default: http://localhost:2379]
     #[arg(long, value_name = "URLS", value_parser = advertised_list)]
     pub advertise_client_urls: Option<UrlList<Url>>,
-    /// Refuse membership changes that would cost the quorum.
+    /// Reject membership changes that would cause a loss of quorum.
     #[arg(long, default_value = "true", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub strict_reconfig_check: bool,
-    /// Ask whether an election could be won before disturbing a leader.
+    /// Enable Raft pre-vote, so that a rejoining member does not disrupt the leader.
     #[arg(long, default_value = "true", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub pre_vote: bool,
-    /// Maximum number of members that are learning the data before they vote.
+    /// Maximum number of learners (non-voting members).
     #[arg(long, default_value = "1", value_name = "COUNT")]
     pub max_learners: u16,
 }
@@ -163,33 +167,34 @@ pub(super) struct ClusteringFlags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Limits")]
 pub(super) struct LimitFlags {
-    /// Size of the data at which writes are refused (0: 2 GiB; negative: no limit).
+    /// Storage quota; writes are rejected when it is reached (0: 2 GiB; negative: no limit).
     #[arg(long, default_value = "0", value_name = "SIZE", value_parser = signed_bytes)]
     pub quota_backend_bytes: i64,
-    /// Operations in one transaction.
+    /// Maximum number of operations in a transaction.
     #[arg(long, default_value = "128", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_txn_ops: u32,
-    /// Size of one request.
+    /// Maximum size of a request.
     #[arg(long, default_value = "1572864", value_name = "SIZE", value_parser = bytes)]
     pub max_request_bytes: u64,
-    /// Memory for one response; larger reads must use paging. By default a quarter of the machine's or container's memory, at most
-    /// 2GiB. Not in etcd.
+    /// Maximum memory for one response; larger reads must use paging. Defaults to a quarter of the
+    /// machine's or container's memory, at most 2GiB. Not in etcd.
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     pub max_response_bytes: Option<u64>,
-    /// Memory that responses in flight share; further reads wait, and one larger response at a time is sent beside it. By default an
-    /// eighth of the machine's or container's memory, at most 256MiB. Not in etcd.
+    /// Memory budget for all in-flight responses; reads wait when it is exhausted. One larger
+    /// response at a time may exceed it. Defaults to an eighth of the machine's or container's
+    /// memory, at most 256MiB. Not in etcd.
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     pub response_budget_bytes: Option<u64>,
-    /// Streams that one client connection may have open.
+    /// Maximum number of concurrent streams per client connection.
     #[arg(long, default_value = "4294967295", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_concurrent_streams: u32,
-    /// Minimum interval between pings of a client. Accepted as in etcd; not enforced.
+    /// Minimum interval between client pings. Accepted for etcd compatibility, but not enforced.
     #[arg(long, default_value = "5s", value_name = "DURATION", value_parser = duration)]
     pub grpc_keepalive_min_time: Duration,
-    /// Interval at which the server pings a silent client (0: never).
+    /// Interval at which the server pings an idle client (0: never).
     #[arg(long, default_value = "2h", value_name = "DURATION", value_parser = duration)]
     pub grpc_keepalive_interval: Duration,
-    /// Time the server waits for the answer before it closes the connection (0: for ever).
+    /// Time to wait for a ping response before closing the connection (0: no limit).
     #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = duration)]
     pub grpc_keepalive_timeout: Duration,
 }
@@ -197,13 +202,15 @@ pub(super) struct LimitFlags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "HTTP")]
 pub(super) struct HttpFlags {
-    /// Answer JSON over HTTP below /v3/ and /v1/; the pages /version, /health, /livez and /readyz stay.
+    /// Serve the JSON gateway under /v3/ and /v1/. Does not affect /version, /health, /livez and
+    /// /readyz.
     #[arg(long, default_value = "true", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub enable_grpc_gateway: bool,
-    /// Web console below /ui/: off, read (it changes nothing) or full [default: full once the cluster asks for logins, else read]. Not in etcd.
-    #[arg(long, value_name = "ABILITIES")]
+    /// Mode of the web console at /ui/: off, read (read-only) or full [default: full if
+    /// authentication is enabled, otherwise read]. Not in etcd.
+    #[arg(long, value_name = "MODE")]
     pub console: Option<super::Console>,
-    /// Web pages of which other origins may send requests by HTTP: scheme://host:port, with commas between them (`*`: all) [default: none].
+    /// Comma-separated origins allowed for CORS, as scheme://host:port (`*`: all) [default: none].
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ORIGINS", value_parser = origins)]
     pub cors: Origins,
     /// Host names accepted in plain HTTP requests, separated by commas (`*`: any).
@@ -214,21 +221,24 @@ pub(super) struct HttpFlags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "DNS (not in etcd)")]
 pub(super) struct DnsFlags {
-    /// Addresses that answer questions over DNS about services and leaders; without a port, 8600 is meant [default: none]
+    /// Addresses to serve DNS queries for services and leaders on; the default port is 8600
+    /// [default: none]
     #[arg(long, value_name = "ADDRESSES", value_parser = addresses)]
     pub listen_dns: Option<Addresses>,
-    /// The domain that these names are in, such as web.service.tenure.
+    /// DNS domain to serve, such as `tenure` in web.service.tenure.
     #[arg(long, default_value = "tenure", value_name = "DOMAIN", value_parser = domain)]
     pub dns_domain: Domain,
-    /// Services and elections to show, by the start of their names (`*`: all) [default: all, or none once the cluster asks for logins]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = names_shown)]
+    /// Name prefixes of the services and elections to expose (`*`: all) [default: all, or none if
+    /// authentication is enabled]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = exposed_names)]
     pub dns_names: Names,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Health checks (not in etcd)")]
 pub(super) struct CheckFlags {
-    /// Networks in which this member may check remote instances, such as 10.0.0.0/8 [default: all but this machine, link-local and multicast]
+    /// Networks in which this member may health-check remote instances, such as 10.0.0.0/8
+    /// [default: all except loopback, link-local and multicast]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NETWORKS", value_parser = networks)]
     pub check_networks: CheckNetworks,
 }
@@ -242,63 +252,68 @@ pub(super) struct HistoryFlags {
     /// History to keep: 10m or 1h (a bare number is hours), or a number of revisions (0: all).
     #[arg(long, default_value = "0", value_name = "AMOUNT", value_parser = text)]
     pub auto_compaction_retention: String,
-    /// Revisions dropped in one step of a compaction.
+    /// Maximum number of revisions deleted in one compaction batch.
     #[arg(long, default_value = "1000", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub compaction_batch_limit: u32,
-    /// Pause between two such steps.
+    /// Pause between compaction batches.
     #[arg(long, default_value = "10ms", value_name = "DURATION", value_parser = duration)]
     pub compaction_sleep_interval: Duration,
-    /// Interval at which idle watches that asked for it receive the current revision.
+    /// Interval between progress notifications for idle watches that request them.
     #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = duration)]
     pub watch_progress_notify_interval: Duration,
-    /// Interval at which the leader compares the members' data; a difference raises the CORRUPT alarm (0: never).
+    /// Interval at which the leader compares the members' data; a difference raises the CORRUPT
+    /// alarm (0: never).
     #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = duration)]
     pub corrupt_check_time: Duration,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "TLS (changed files count from the next connection on, without a restart)")]
+#[command(next_help_heading = "TLS (changed files apply to new connections, without a restart)")]
 pub(super) struct TlsFlags {
-    /// This member's certificate for clients, with its chain, in PEM.
+    /// Server certificate chain for client connections, in PEM.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub cert_file: Option<String>,
-    /// The private key of that certificate, not encrypted, in PEM.
+    /// Unencrypted private key for --cert-file, in PEM.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub key_file: Option<String>,
-    /// Certificates of authorities, in PEM. Every client must then have a certificate of one of them.
+    /// Trusted CA certificates in PEM. Clients must then present a certificate signed by one of
+    /// them.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub trusted_ca_file: Option<String>,
-    /// Require a certificate from every client; without --trusted-ca-file, one that this system trusts.
+    /// Require client certificates (mTLS). Without --trusted-ca-file, the system trust store is
+    /// used.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub client_cert_auth: bool,
-    /// List of revoked clients' certificates, in PEM or DER, signed by their authority.
+    /// Certificate revocation list (CRL) for clients, in PEM or DER, signed by their CA.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub client_crl_file: Option<String>,
     /// Accept only clients whose certificate is valid for one of these names.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
     pub client_cert_allowed_hostname: String,
-    /// Create a self-signed certificate for clients if none is given. They can encrypt, but not check whom they talk to.
+    /// Generate a self-signed certificate for client connections if none is set. Traffic is
+    /// encrypted, but clients cannot verify the server.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub auto_tls: bool,
-    /// This member's certificate for other members, which it also shows when it calls them.
+    /// Certificate for incoming and outgoing peer connections.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub peer_cert_file: Option<String>,
-    /// The private key of that certificate.
+    /// Private key for --peer-cert-file.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub peer_key_file: Option<String>,
-    /// Certificates of authorities for members. Every calling member must then have a certificate of one of them.
+    /// Trusted CA certificates for peers. Peers must then present a certificate signed by one of
+    /// them.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub peer_trusted_ca_file: Option<String>,
-    /// Require a certificate from every calling member.
+    /// Require client certificates on incoming peer connections (mTLS).
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub peer_client_cert_auth: bool,
-    /// Another certificate to show when this member calls others.
+    /// Separate certificate for outgoing peer connections.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub peer_client_cert_file: Option<String>,
-    /// The private key of that certificate.
+    /// Private key for --peer-client-cert-file.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub peer_client_key_file: Option<String>,
-    /// List of revoked members' certificates.
+    /// Certificate revocation list (CRL) for peers.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub peer_crl_file: Option<String>,
     /// Accept only members whose certificate has one of these common names.
@@ -307,22 +322,24 @@ pub(super) struct TlsFlags {
     /// Accept only members whose certificate is valid for one of these names.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
     pub peer_cert_allowed_hostname: String,
-    /// Create a self-signed certificate for other members if none is given. Members then accept any certificate.
+    /// Generate a self-signed certificate for peer connections if none is set. Peer certificates
+    /// are then not verified.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub peer_auto_tls: bool,
-    /// Accept a member's certificate from any address, not only from those that it names.
+    /// Do not verify a peer's address against the subject alternative names (SANs) of its
+    /// certificate.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub peer_skip_client_san_verification: bool,
     /// Validity of self-signed certificates in years.
     #[arg(long, default_value = "1", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub self_signed_cert_validity: u32,
-    /// Cipher suites for TLS 1.2 under Go's names, separated by commas [default: all that are safe]
+    /// Comma-separated TLS 1.2 cipher suites, named as in Go [default: all secure suites]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
     pub cipher_suites: String,
-    /// Lowest version: TLS1.2 or TLS1.3.
+    /// Minimum TLS version: TLS1.2 or TLS1.3.
     #[arg(long, default_value = "TLS1.2", value_name = "VERSION", value_parser = text)]
     pub tls_min_version: String,
-    /// Highest version [default: TLS1.3]
+    /// Maximum TLS version [default: TLS1.3]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "VERSION", value_parser = text)]
     pub tls_max_version: String,
 }
@@ -330,27 +347,30 @@ pub(super) struct TlsFlags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Authentication")]
 pub(super) struct SecurityFlags {
-    /// Kind of the token that a login gives: `simple`, signed by the cluster; `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=TIME`; or nothing.
+    /// Authentication token type: `simple` (signed by the cluster),
+    /// `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=TIME`, or empty to disable tokens.
     #[arg(long, default_value = "simple", value_name = "KIND", value_parser = text)]
     pub auth_token: String,
-    /// Lifetime of such a token since its last use, in seconds. Some clients never ask for another one.
+    /// Lifetime of a simple token after its last use, in seconds. Some clients never refresh their
+    /// token.
     #[arg(long, default_value = "86400", value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub auth_token_ttl: u32,
-    /// `root-certificate`: a new cluster asks for logins from its first moment, and its administrator is the client
-    /// certificate with the common name root. Not in etcd.
+    /// `root-certificate`: bootstrap the cluster with authentication enabled. The client
+    /// certificate with the common name root is the administrator. Not in etcd.
     #[arg(long, value_name = "KIND")]
     pub initial_auth: Option<super::InitialAuth>,
-    /// A file with a new password for the user root, whose password was lost. It is removed once the cluster has the
-    /// password. Not in etcd.
+    /// File with a new password for root, to recover from a lost password. The file is deleted once
+    /// the password is set. Not in etcd.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub recover_root: Option<String>,
-    /// A file to append a line to for each refusal, login, and change of users, members and others' locks. Not in etcd.
+    /// Audit log file. Records denied requests, authentication attempts, and administrative changes
+    /// to users, members and locks. Not in etcd.
     #[arg(long, value_name = "FILE", value_parser = text)]
     pub audit_log: Option<String>,
-    /// Other calls to log there too: none, writes or all.
+    /// Additional requests to record in the audit log: none, writes or all.
     #[arg(long, default_value = "none", value_name = "CALLS")]
     pub audit_log_calls: super::AuditedCalls,
-    /// Cost of hashing a password.
+    /// bcrypt cost factor for hashing passwords.
     #[arg(long, default_value = "10", value_name = "COST", value_parser = clap::value_parser!(u32).range(4..=31))]
     pub bcrypt_cost: u32,
 }
@@ -358,37 +378,40 @@ pub(super) struct SecurityFlags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Logging and monitoring")]
 pub(super) struct ObservationFlags {
-    /// Addresses that serve only metrics and health, without clients' rights.
+    /// Additional URLs that serve only the metrics and health endpoints.
     #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
     pub listen_metrics_urls: Option<UrlList<ListenUrl>>,
-    /// debug, info, warn, error, panic or fatal (the last two: as error).
+    /// Log level: debug, info, warn or error. panic and fatal are treated as error.
     #[arg(long, default_value = "info", value_name = "LEVEL", value_parser = text)]
     pub log_level: String,
-    /// `json` with etcd's keys, or `console` for reading with one's own eyes.
+    /// Log format: `json` with etcd's field names, or `console` for human-readable output.
     #[arg(long, default_value = "json", value_name = "FORMAT")]
     pub log_format: Format,
-    /// Outputs for log lines: default (stderr), stderr, stdout or paths of files, separated by commas.
+    /// Outputs for log lines: default (stderr), stderr, stdout or paths of files, separated by
+    /// commas.
     #[arg(long, default_value = "default", value_name = "OUTPUTS", value_parser = text)]
     pub log_outputs: String,
-    /// For etcd's sake; only `zap` is known.
+    /// Accepted for etcd compatibility; only `zap` is supported.
     #[arg(long, default_value = "zap", value_name = "LOGGER", value_parser = text)]
     pub logger: String,
-    /// Warn when applying the entries at hand takes longer; at most once a second.
+    /// Log a warning, at most once per second, if applying a batch of entries takes longer than
+    /// this.
     #[arg(long, default_value = "100ms", value_name = "DURATION", value_parser = duration)]
     pub warning_apply_duration: Duration,
-    /// Warn when answering a request takes longer; at most once a second, and not of calls that may wait, as for a lock.
+    /// Log a warning, at most once per second, if a unary request takes longer than this. Blocking
+    /// calls, such as lock acquisition, are exempt.
     #[arg(long, default_value = "300ms", value_name = "DURATION", value_parser = duration)]
     pub warning_unary_request_duration: Duration,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Unsafe (these give up what consensus guarantees)")]
+#[command(next_help_heading = "Unsafe (these can break consensus guarantees)")]
 pub(super) struct HazardFlags {
-    /// Make this member the only one of its cluster, with the data it has, after the majority was lost for good. Acts at
-    /// the first start with it, and again only after a start without it.
+    /// Force a single-member cluster from this member's data after a permanent loss of quorum.
+    /// Takes effect once; to repeat it, first start without the flag.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub force_new_cluster: bool,
-    /// Do not wait for the disk; has no effect, writes always wait for it.
+    /// Accepted for etcd compatibility, but has no effect: writes are always fsynced.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub unsafe_no_fsync: bool,
 }
@@ -403,7 +426,8 @@ pub(super) struct Refused {
 impl Flags {
     /// Parses flags that `go_syntax::split` has split into names and values.
     pub fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Flags, Refused> {
-        Flags::try_parse_from(pairs.map(|(name, value)| format!("--{name}={value}"))).map_err(|e| explain(&e))
+        Flags::try_parse_from(pairs.map(|(name, value)| format!("--{name}={value}")))
+            .map_err(|error| explain(&error))
     }
 
     pub fn help() -> String {
@@ -414,7 +438,7 @@ impl Flags {
     pub fn manual() -> String {
         let command = Flags::command().version(env!("CARGO_PKG_VERSION"));
         let mut page = Vec::new();
-        clap_mangen::Man::new(command).render(&mut page).expect("a vector grows");
+        clap_mangen::Man::new(command).render(&mut page).expect("writing to a Vec cannot fail");
         String::from_utf8_lossy(&page).into_owned()
     }
 }
@@ -425,8 +449,9 @@ pub(super) fn defaults() -> Vec<(String, String)> {
         let texts = argument.get_default_values().iter();
         texts.map(|text| text.to_string_lossy().into_owned()).collect::<Vec<_>>().join(",")
     };
+
     let command = Flags::command();
-    command.get_arguments().map(|a| (a.get_long().unwrap_or_default().to_owned(), default(a))).collect()
+    command.get_arguments().map(|arg| (arg.get_long().unwrap_or_default().to_owned(), default(arg))).collect()
 }
 
 /// Value names of flags that take a list.
@@ -445,7 +470,8 @@ pub(super) fn names() -> Vec<(String, Kind)> {
         Some([name]) if NUMBERS.contains(&name.as_str()) => Kind::Number,
         _ => Kind::Value,
     };
-    command.get_arguments().map(|a| (a.get_long().unwrap_or_default().to_owned(), kind(a))).collect()
+
+    command.get_arguments().map(|arg| (arg.get_long().unwrap_or_default().to_owned(), kind(arg))).collect()
 }
 
 /// Returns the flag that was probably meant by `unknown`.
@@ -467,6 +493,7 @@ fn explain(error: &clap::Error) -> Refused {
         _ => "",
     };
     let flag = context(ContextKind::InvalidArg).split([' ', '=']).next().unwrap_or_default();
+
     let choices = match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) if !values.is_empty() => {
             Some(format!("it must be {}", values.join(" or ")))
@@ -475,10 +502,11 @@ fn explain(error: &clap::Error) -> Refused {
     };
     let cause = || {
         std::error::Error::source(error).map(|cause| match cause.downcast_ref() {
-            Some(ParseIntError { .. }) => "it must be a whole number, and not too large".to_owned(),
+            Some(ParseIntError { .. }) => "it must be a whole number within the allowed range".to_owned(),
             None => cause.to_string(),
         })
     };
-    let why = choices.or_else(cause).unwrap_or_else(|| error.kind().to_string());
-    Refused { name: flag.trim_start_matches('-').to_owned(), why: why.replace('\n', " ") }
+
+    let reason = choices.or_else(cause).unwrap_or_else(|| error.kind().to_string());
+    Refused { name: flag.trim_start_matches('-').to_owned(), why: reason.replace('\n', " ") }
 }

@@ -22,19 +22,19 @@ use Kind::{Boolean, Duration, List, Number, Value};
 use Treatment::{FeatureGates, Ignored, Refused, Renamed};
 
 const OWN_CALLS: Treatment =
-    Ignored("it is for calls of etcd's gateway to its own port, which are not made here");
+    Ignored("the gateway does not connect to the client port, so it needs no certificate");
 const NO_DISCOVERY: Treatment = Refused("discovery is not available; list the members in --initial-cluster");
-const ONLY_WITH_DISCOVERY: Treatment = Ignored("there is no discovery service here");
+const ONLY_WITH_DISCOVERY: Treatment = Ignored("discovery is not supported");
 const NO_BBOLT: Treatment = Ignored("the storage engine is not bbolt and has no such setting");
-const NO_V2: Treatment = Ignored("there is no v2 API here");
-const NO_PROXY: Treatment = Refused("there is no v2 proxy here; clients connect to members themselves");
-const ONLY_WITH_PROXY: Treatment = Ignored("there is no v2 proxy here");
-const NO_TRACING: Treatment = Ignored("spans are not exported");
+const NO_V2: Treatment = Ignored("the v2 API is not supported");
+const NO_PROXY: Treatment = Refused("the v2 proxy is not supported; connect clients directly to the members");
+const ONLY_WITH_PROXY: Treatment = Ignored("the v2 proxy is not supported");
+const NO_TRACING: Treatment = Ignored("distributed tracing is not supported");
 const NO_CORRUPTION_CHECK: Treatment =
-    Ignored("members compare their history every --corrupt-check-time, not at other moments");
-const CHECKPOINTS: Treatment = Ignored("remaining times of leases are always replicated here");
+    Ignored("corruption checks run only at the interval of --corrupt-check-time");
+const CHECKPOINTS: Treatment = Ignored("remaining lease TTLs are always replicated");
 const LONG_GONE: Treatment = Ignored("etcd itself ignores it");
-const OLD_FILES: Treatment = Ignored("old files are removed as soon as nobody needs them");
+const OLD_FILES: Treatment = Ignored("obsolete files are removed automatically");
 
 /// Flag, kind of its value, and handling.
 const FOREIGN: &[(&str, Kind, Treatment)] = &[
@@ -47,13 +47,13 @@ const FOREIGN: &[(&str, Kind, Treatment)] = &[
     (
         "initial-election-tick-advance",
         Boolean,
-        Ignored("a first election is never waited for longer than needed"),
+        Ignored("the first election always starts as early as possible"),
     ),
     ("socket-reuse-address", Boolean, Ignored("listeners always reuse addresses in TIME_WAIT")),
-    ("raft-read-timeout", Value, Ignored("calls between members end with the election timeout")),
-    ("raft-write-timeout", Value, Ignored("calls between members end with the election timeout")),
+    ("raft-read-timeout", Value, Ignored("peer requests use the election timeout")),
+    ("raft-write-timeout", Value, Ignored("peer requests use the election timeout")),
     ("feature-gates", Value, FeatureGates),
-    ("downgrade-check-time", Value, Ignored("there is no older version to go back to")),
+    ("downgrade-check-time", Value, Ignored("etcd's downgrade protocol is not supported")),
     // Clustering.
     ("discovery", Value, NO_DISCOVERY),
     ("discovery-token", Value, NO_DISCOVERY),
@@ -80,14 +80,10 @@ const FOREIGN: &[(&str, Kind, Treatment)] = &[
     ("peer-ca-file", Value, Renamed("peer-trusted-ca-file")),
     // Monitoring, logging, tracing.
     ("enable-pprof", Boolean, Ignored("there is no pprof endpoint")),
-    ("metrics", Value, Ignored("all metrics are always served, histograms too")),
-    ("enable-log-rotation", Boolean, Ignored("log files are not rotated here; use logrotate or the journal")),
-    (
-        "log-rotation-config-json",
-        Value,
-        Ignored("log files are not rotated here; use logrotate or the journal"),
-    ),
-    ("disable-log-sampling", Boolean, Ignored("log lines are never sampled here")),
+    ("metrics", Value, Ignored("all metrics, including histograms, are always exported")),
+    ("enable-log-rotation", Boolean, Ignored("log files are not rotated; use logrotate or the journal")),
+    ("log-rotation-config-json", Value, Ignored("log files are not rotated; use logrotate or the journal")),
+    ("disable-log-sampling", Boolean, Ignored("log lines are never sampled")),
     ("enable-distributed-tracing", Boolean, NO_TRACING),
     ("distributed-tracing-address", Value, NO_TRACING),
     ("distributed-tracing-service-name", Value, NO_TRACING),
@@ -115,16 +111,16 @@ const FOREIGN: &[(&str, Kind, Treatment)] = &[
     ("experimental-txn-mode-write-with-shared-buffer", Boolean, NO_BBOLT),
     ("experimental-stop-grpc-service-on-defrag", Boolean, NO_BBOLT),
     ("experimental-memory-mlock", Boolean, Renamed("memory-mlock")),
-    ("experimental-downgrade-check-time", Value, Ignored("there is no older version to go back to")),
+    ("experimental-downgrade-check-time", Value, Ignored("etcd's downgrade protocol is not supported")),
     (
         "experimental-wait-cluster-ready-timeout",
         Value,
-        Ignored("clients are served at once and wait for a leader"),
+        Ignored("client requests are accepted immediately and wait for a leader"),
     ),
     (
         "experimental-set-member-localaddr",
         Boolean,
-        Ignored("the system chooses the address that calls leave from"),
+        Ignored("the operating system selects the source address"),
     ),
     ("experimental-enable-distributed-tracing", Boolean, NO_TRACING),
     ("experimental-distributed-tracing-address", Value, NO_TRACING),
@@ -134,8 +130,8 @@ const FOREIGN: &[(&str, Kind, Treatment)] = &[
     ("enable-v2", Boolean, NO_V2),
     ("v2-deprecation", Value, NO_V2),
     ("max-snapshots", Value, OLD_FILES),
-    ("debug", Boolean, Ignored("write --log-level=debug")),
-    ("log-package-levels", Value, Ignored("write --log-level")),
+    ("debug", Boolean, Ignored("use --log-level=debug")),
+    ("log-package-levels", Value, Ignored("use --log-level")),
     ("proxy", Value, NO_PROXY),
     ("proxy-failure-wait", Value, ONLY_WITH_PROXY),
     ("proxy-refresh-interval", Value, ONLY_WITH_PROXY),
@@ -170,15 +166,15 @@ const NEUTRAL: &[(&str, &str)] = &[("metrics", "basic"), ("proxy", "off")];
 
 /// etcd's feature gates, each with the reason why it has no effect.
 const FEATURE_GATES: &[(&str, &str)] = &[
-    ("StopGRPCServiceOnDefrag", "defragmentation does not stop the service here"),
+    ("StopGRPCServiceOnDefrag", "defragmentation does not stop the service"),
     ("TxnModeWriteWithSharedBuffer", "the storage engine is not bbolt"),
     ("InitialCorruptCheck", "members compare their history every --corrupt-check-time"),
     ("CompactHashCheck", "members compare their history every --corrupt-check-time"),
-    ("LeaseCheckpoint", "remaining times of leases are always replicated here"),
-    ("LeaseCheckpointPersist", "remaining times of leases are always replicated here"),
-    ("SetMemberLocalAddr", "the system chooses the address that calls leave from"),
-    ("FastLeaseKeepAlive", "keepalives are proven by one round of heartbeats here"),
-    ("PriorityRequest", "keepalives never wait behind other requests here"),
+    ("LeaseCheckpoint", "remaining lease TTLs are always replicated"),
+    ("LeaseCheckpointPersist", "remaining lease TTLs are always replicated"),
+    ("SetMemberLocalAddr", "the operating system selects the source address"),
+    ("FastLeaseKeepAlive", "keepalives are confirmed by one round of heartbeats"),
+    ("PriorityRequest", "keepalives never wait behind other requests"),
 ];
 
 pub(super) fn names() -> impl Iterator<Item = (&'static str, Kind)> {
@@ -188,12 +184,12 @@ pub(super) fn names() -> impl Iterator<Item = (&'static str, Kind)> {
 /// Returns the handling of a flag, or `None` if it is not foreign or requests nothing with this
 /// `value`.
 pub(super) fn treatment(name: &str, value: &str) -> Option<Treatment> {
-    let (_, kind, treatment) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
-    let asks = match kind {
+    let (_, kind, action) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
+    let has_effect = match kind {
         Boolean => tenure_units::boolean(value) != Ok(ON_BY_DEFAULT.contains(&name)),
         Duration | List | Number | Value => !value.is_empty() && !NEUTRAL.contains(&(name, value)),
     };
-    asks.then_some(*treatment)
+    has_effect.then_some(*action)
 }
 
 /// Returns the warnings for a list such as `A=true,B=false`, or an error if it is invalid.
@@ -206,7 +202,8 @@ fn feature_gate(gate: &str) -> Result<String, String> {
         gate.split_once('=').ok_or(format!("missing bool value for feature gate {:?}", gate.trim()))?;
     let name = name.trim();
     tenure_units::boolean(value.trim())
-        .map_err(|why| format!("invalid value {value:?} of feature gate {name:?}: {why}"))?;
+        .map_err(|reason| format!("invalid value {value:?} of feature gate {name:?}: {reason}"))?;
+
     match FEATURE_GATES.iter().find(|(known, _)| *known == name) {
         Some((_, note)) => Ok(format!("feature gate {name} is accepted but not used: {note}")),
         None => Err(format!("unrecognized feature gate: {name:?}")),

@@ -38,6 +38,7 @@ pub(super) fn split(
     let mut pairs: Vec<Pair> = Vec::new();
     let mut bare_boolean = None;
     let mut rest = arguments.iter();
+
     while let Some(argument) = rest.next() {
         let word = match argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) {
             Some("") if argument == "--" => break,
@@ -47,19 +48,22 @@ pub(super) fn split(
         if word.starts_with(['-', '=']) {
             return Err(Mistake::BadSyntax(argument.clone()));
         }
-        let (name, given) = match word.split_once('=') {
+
+        let (name, inline_value) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (word, None),
         };
         let kind = kind_of(name).ok_or_else(|| Mistake::UnknownFlag(name.to_owned()))?;
-        bare_boolean = (kind == Kind::Boolean && given.is_none()).then(|| name.to_owned());
-        let value = match (given, kind) {
+        bare_boolean = (kind == Kind::Boolean && inline_value.is_none()).then(|| name.to_owned());
+
+        let value = match (inline_value, kind) {
             (Some(value), _) => value,
             (None, Kind::Boolean) => "true".to_owned(),
             (None, _) => rest.next().ok_or_else(|| Mistake::NeedsValue(name.to_owned()))?.clone(),
         };
         pairs.push((name.to_owned(), value));
     }
+
     match rest.next() {
         Some(stray) => Err(Mistake::Stray(stray.clone(), None)),
         None => Ok(pairs),
@@ -86,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dash_or_two_with_or_without_equals() {
+    fn flags_accept_one_or_two_dashes_and_equals() {
         for line in ["--name x", "-name x", "--name=x", "-name=x", "--name x --"] {
             assert_eq!(read(line).unwrap(), [pair("name", "x")], "{line}");
         }
@@ -99,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_take_no_second_word() {
+    fn boolean_flags_do_not_consume_the_next_argument() {
         assert_eq!(read("--pre-vote").unwrap(), [pair("pre-vote", "true")]);
         assert_eq!(read("--pre-vote=false").unwrap(), [pair("pre-vote", "false")]);
         let stray = Mistake::Stray("false".to_owned(), Some("pre-vote".to_owned()));
@@ -107,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_apart() {
+    fn syntax_errors_are_distinguished() {
         assert_eq!(read("--nonsense").unwrap_err(), Mistake::UnknownFlag("nonsense".to_owned()));
         assert_eq!(read("--nonsense=1").unwrap_err(), Mistake::UnknownFlag("nonsense".to_owned()));
         assert_eq!(read("--name").unwrap_err(), Mistake::NeedsValue("name".to_owned()));

@@ -9,9 +9,9 @@ use tenure_data::urls::Url;
 /// Settings of the client port for plain HTTP.
 #[derive(Debug, Clone)]
 pub struct Http {
-    /// Answer RPCs as JSON.
+    /// Serve RPCs as JSON.
     pub gateway: bool,
-    /// `None`: [`Console::Full`] once the cluster asks for logins, otherwise [`Console::Read`].
+    /// `None`: [`Console::Full`] if authentication is enabled, otherwise [`Console::Read`].
     pub console: Option<Console>,
     pub origins: Origins,
     pub hosts: Hosts,
@@ -29,8 +29,10 @@ impl Http {
             Origins::All => true,
             Origins::These(listed) if listed.contains(&origin) => true,
             Origins::These(_) | Origins::Own => {
-                let own = origin.split_once("://").is_some_and(|(_, page)| page.eq_ignore_ascii_case(host));
-                own && self.is_known(host)
+                let same_origin = origin
+                    .split_once("://")
+                    .is_some_and(|(_, origin_host)| origin_host.eq_ignore_ascii_case(host));
+                same_origin && self.is_known(host)
             }
         }
     }
@@ -45,14 +47,14 @@ impl Http {
     }
 }
 
-/// The web console's abilities.
+/// The mode of the web console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Console {
-    /// There is none.
+    /// Disabled.
     Off,
-    /// It shows the state and changes nothing.
+    /// Read-only.
     Read,
-    /// It also acts, with the permissions of its user.
+    /// Allows changes, with the permissions of the console's user.
     Full,
 }
 
@@ -97,11 +99,12 @@ pub(super) fn origins(text: &str) -> Result<Origins, String> {
         if origin == "*" {
             return Ok(Origins::All);
         }
+
         // Browsers omit the default port of a scheme.
-        if let Err(why) = Url::advertised(origin)
+        if let Err(reason) = Url::advertised(origin)
             && Url::advertised(&format!("{origin}:80")).is_err()
         {
-            return Err(format!("{why}; write for example http://example.com"));
+            return Err(format!("{reason}; expected an origin such as http://example.com"));
         }
         origins.push(origin.to_ascii_lowercase());
     }
@@ -115,12 +118,13 @@ pub(super) fn hosts(text: &str) -> Result<Hosts, String> {
             "*" => return Ok(Hosts::Any),
             _ if host.contains(['/', ' ', '@']) => {
                 return Err(format!(
-                    "{host:?} is no host name; write names or addresses, such as db.example.com"
+                    "invalid host {host:?}; expected a name or address such as db.example.com"
                 ));
             }
             _ => hosts.push(host.trim_matches(['[', ']']).to_ascii_lowercase()),
         }
     }
+
     Ok(if hosts.is_empty() { Hosts::Any } else { Hosts::These(hosts) })
 }
 
@@ -141,16 +145,18 @@ mod tests {
             assert_eq!(origins(all).unwrap(), Origins::All, "{all}");
         }
         assert_eq!(origins("").unwrap(), Origins::Own);
-        let some = origins("https://App.example.com, http://localhost:3000").unwrap();
+
+        let listed = origins("https://App.example.com, http://localhost:3000").unwrap();
         let expected = ["https://app.example.com", "http://localhost:3000"].map(str::to_owned).to_vec();
-        assert_eq!(some, Origins::These(expected));
-        for wrong in ["example.com", "ftp://a", "http://a/path", "http://"] {
-            assert!(origins(wrong).is_err(), "{wrong}");
+        assert_eq!(listed, Origins::These(expected));
+
+        for invalid in ["example.com", "ftp://a", "http://a/path", "http://"] {
+            assert!(origins(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn pages_of_others_are_refused_unless_they_are_listed() {
+    fn cross_origin_requests_require_a_listed_origin() {
         let http = |cors: &str, names: &str| Http {
             gateway: true,
             console: None,
@@ -158,23 +164,25 @@ mod tests {
             hosts: hosts(names).unwrap(),
             own_names: vec!["node-1.example.com".to_owned()],
         };
-        let own = http("", "*");
+
+        let default = http("", "*");
         for host in ["127.0.0.1:2379", "localhost:2379", "[::1]:2379", "Node-1.example.com:2379", "10.0.0.1"]
         {
-            assert!(own.allows_origin(&format!("http://{host}"), host), "{host}");
-            assert!(!own.allows_origin("http://evil.example", host), "{host}");
-            assert!(!own.allows_origin("null", host), "{host}");
+            assert!(default.allows_origin(&format!("http://{host}"), host), "{host}");
+            assert!(!default.allows_origin("http://evil.example", host), "{host}");
+            assert!(!default.allows_origin("null", host), "{host}");
         }
+
         // A page of another program on the same machine.
-        assert!(!own.allows_origin("http://127.0.0.1:8000", "127.0.0.1:2379"));
+        assert!(!default.allows_origin("http://127.0.0.1:8000", "127.0.0.1:2379"));
         // The page's host name resolves to this member but is not configured as its name.
-        assert!(!own.allows_origin("http://evil.example:2379", "evil.example:2379"));
+        assert!(!default.allows_origin("http://evil.example:2379", "evil.example:2379"));
         assert!(http("", "evil.example").allows_origin("http://evil.example:2379", "evil.example:2379"));
 
-        let some = http("https://app.example.com", "*");
-        assert!(some.allows_origin("https://App.example.com", "10.0.0.1:2379"));
-        assert!(some.allows_origin("http://10.0.0.1:2379", "10.0.0.1:2379"));
-        assert!(!some.allows_origin("http://app.example.com", "10.0.0.1:2379"));
+        let listed = http("https://app.example.com", "*");
+        assert!(listed.allows_origin("https://App.example.com", "10.0.0.1:2379"));
+        assert!(listed.allows_origin("http://10.0.0.1:2379", "10.0.0.1:2379"));
+        assert!(!listed.allows_origin("http://app.example.com", "10.0.0.1:2379"));
         assert!(http("*", "*").allows_origin("http://evil.example", "10.0.0.1:2379"));
     }
 
@@ -182,12 +190,13 @@ mod tests {
     fn hosts_are_compared_without_ports() {
         assert_eq!(hosts("").unwrap(), Hosts::Any);
         assert_eq!(hosts("a,*").unwrap(), Hosts::Any);
-        let some = hosts("Db.example.com,127.0.0.1,[::1]").unwrap();
+
+        let listed = hosts("Db.example.com,127.0.0.1,[::1]").unwrap();
         for allowed in ["db.example.com", "DB.example.com:2379", "127.0.0.1:1", "[::1]:2379", "[::1]"] {
-            assert!(some.allow(allowed), "{allowed}");
+            assert!(listed.allow(allowed), "{allowed}");
         }
         for refused in ["", "example.com", "evil.db.example.com:2379", "[::2]:1", "127.0.0.2"] {
-            assert!(!some.allow(refused), "{refused}");
+            assert!(!listed.allow(refused), "{refused}");
         }
         assert!(hosts("http://a").is_err());
     }

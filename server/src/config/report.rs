@@ -20,42 +20,42 @@ pub struct Report {
 
 impl Report {
     pub(super) fn new(
-        given: &BTreeMap<String, Given>,
-        examined: Result<&Config, &[Error]>,
+        provided: &BTreeMap<String, Given>,
+        result: Result<&Config, &[Error]>,
         warnings: &[String],
     ) -> Report {
-        let mut remarks: Vec<String> = warnings.iter().map(|warning| format!("warning: {warning}")).collect();
-        let (settings, exit_code) = match examined {
+        let mut diagnostics: Vec<String> =
+            warnings.iter().map(|warning| format!("warning: {warning}")).collect();
+
+        let (settings, exit_code) = match result {
             Ok(config) => match config.initial_members() {
-                Ok(_) => (written(config, given), 0),
+                Ok(_) => (written(config, provided), 0),
                 Err(error) => {
-                    remarks.push(format!(
-                        "error: without data yet, this member would not start: {}",
-                        error.message
-                    ));
+                    diagnostics
+                        .push(format!("error: the first start of this member would fail: {}", error.message));
                     (String::new(), error.exit_code())
                 }
             },
             Err(errors) => {
-                remarks.extend(errors.iter().map(|error| format!("error: {}", error.message)));
+                diagnostics.extend(errors.iter().map(|error| format!("error: {}", error.message)));
                 (String::new(), errors.first().map_or(1, Error::exit_code))
             }
         };
-        Report { settings, remarks, exit_code }
+        Report { settings, remarks: diagnostics, exit_code }
     }
 }
 
-fn written(config: &Config, given: &BTreeMap<String, Given>) -> String {
+fn written(config: &Config, provided: &BTreeMap<String, Given>) -> String {
     let mut text = String::new();
     for (flag, default) in flags::defaults().into_iter().filter(|(flag, _)| flag != "config-file") {
-        let given = given.get(&flag);
-        let value =
-            settled(config, &flag).unwrap_or_else(|| given.map_or(default, |given| given.value.clone()));
-        let origin = match given {
-            Some(Given { place: Some(place), .. }) => place,
+        let raw = provided.get(&flag);
+        let value = settled(config, &flag).unwrap_or_else(|| raw.map_or(default, |raw| raw.value.clone()));
+        let origin = match raw {
+            Some(Given { place: Some(location), .. }) => location,
             Some(Given { origin, .. }) => origin,
             None => "default",
         };
+
         let setting = format!("{flag}: {}", quoted(&value));
         text += &format!("{:<80} # {origin}\n", setting);
     }
@@ -67,6 +67,7 @@ fn settled(config: &Config, flag: &str) -> Option<String> {
     fn list<T: ToString>(items: &[T]) -> String {
         items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }
+
     Some(match flag {
         "data-dir" => config.data_dir.display().to_string(),
         "listen-client-urls" => list(&config.listen.client),
@@ -93,10 +94,11 @@ fn settled(config: &Config, flag: &str) -> Option<String> {
 fn quoted(text: &str) -> String {
     let plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_:,=+".contains(c));
     let starts_plainly = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
-    let word = !["null", "Null", "NULL"].contains(&text) && !text.ends_with(':');
+    let is_string = !["null", "Null", "NULL"].contains(&text) && !text.ends_with(':');
     let negative =
         text.strip_prefix('-').is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    if text.is_empty() || negative || plain && starts_plainly && word {
+
+    if text.is_empty() || negative || plain && starts_plainly && is_string {
         text.to_owned()
     } else {
         serde_json::Value::from(text).to_string()

@@ -36,13 +36,13 @@ impl Given {
     /// Prefixes a message with the file and line, as compilers do.
     pub fn placed(&self, text: String) -> String {
         match &self.place {
-            Some(place) => format!("{place}: {text}"),
+            Some(location) => format!("{location}: {text}"),
             None => text,
         }
     }
 
-    pub fn invalid(&self, why: &str) -> Error {
-        Error::usage(self.placed(format!("invalid value {:?} for {}: {why}", self.value, self.origin)))
+    pub fn invalid(&self, reason: &str) -> Error {
+        Error::usage(self.placed(format!("invalid value {:?} for {}: {reason}", self.value, self.origin)))
     }
 }
 
@@ -77,15 +77,16 @@ pub(super) fn gather(
     let check = Check::asked(&arguments)?;
     let flags = &arguments[check.as_ref().map_or(0, |check| check.words)..];
     let pairs = go_syntax::split(flags, |name| known.get(name).copied()).map_err(explain)?;
-    let asked =
+
+    let is_set =
         |names: &[&str]| pairs.iter().any(|(name, value)| names.contains(&name.as_str()) && value == "true");
-    if asked(&["help", "h"]) {
+    if is_set(&["help", "h"]) {
         return Ok(Asked::Help);
     }
-    if asked(&["version"]) {
+    if is_set(&["version"]) {
         return Ok(Asked::Version);
     }
-    if asked(&["manual"]) {
+    if is_set(&["manual"]) {
         return Ok(Asked::Manual);
     }
 
@@ -103,6 +104,7 @@ pub(super) fn gather(
             sources.add_environment(&known, variables);
         }
     }
+
     sources.settings.remove(CONFIG_FILE);
     sources.unwrap(&known);
     sources.settle_foreign();
@@ -137,7 +139,7 @@ impl Check {
                 Ok(Some(Check { words: 3, file: Some((*file).to_owned()) }))
             }
             ["config", "check", ..] => Ok(Some(Check { words: 2, file: None })),
-            ["config", ..] => Err(Error::usage("write tenured config check [FILE] [flags]".to_owned())),
+            ["config", ..] => Err(Error::usage("usage: tenured config check [FILE] [flags]".to_owned())),
             _ => Ok(None),
         }
     }
@@ -153,34 +155,39 @@ impl Sources {
     ) {
         if !ignored.is_empty() {
             self.warnings.push(format!(
-                "settings are read from {path} alone, as etcd does with a configuration file; not used: {}",
+                "as in etcd, settings are read only from the configuration file {path}; not used: {}",
                 ignored.join(", ")
             ));
         }
+
         let text = match text_of(path, files) {
             Ok(text) => text,
-            Err(why) => {
-                let text = format!("cannot read the configuration file {path}: {why}; check --config-file");
+            Err(reason) => {
+                let text =
+                    format!("cannot read the configuration file {path}: {reason}; check --config-file");
                 return self.errors.push(Error::check(text));
             }
         };
+
         let mut settable = known.clone();
         settable.retain(|name, _| name != CONFIG_FILE && !QUESTIONS.contains(&name.as_str()));
-        let (entries, complaints) = file::read(&text, &settable);
-        if entries.is_empty() && complaints.is_empty() {
+        let (entries, errors) = file::read(&text, &settable);
+        if entries.is_empty() && errors.is_empty() {
             self.warnings.push(format!(
-                "the configuration file {path} sets nothing, so all settings have their defaults; is it the right file, and whole?"
+                "the configuration file {path} sets nothing, so all defaults apply; check that it is \
+                 the right file and complete"
             ));
         }
-        for file::Complaint { line, text } in complaints {
+        for file::Complaint { line, text } in errors {
             self.errors.push(Error::usage(format!("{path}:{line}: {text}")));
         }
+
         for file::Entry { flag, key, value, line } in entries {
             // Like etcd, an empty text leaves the default, because it is neither a list of URLs nor
             // a file name.
             if !value.is_empty() {
-                let place = Some(format!("{path}:{line}"));
-                self.settings.insert(flag, Given { value, origin: key, place });
+                let location = Some(format!("{path}:{line}"));
+                self.settings.insert(flag, Given { value, origin: key, place: location });
             }
         }
         self.warn_of_missing_advertised_address(path);
@@ -194,7 +201,7 @@ impl Sources {
         {
             const DEFAULT: &str = "http://localhost:2379";
             self.warnings.push(format!(
-                "{path} has listen-client-urls without advertise-client-urls: clients are told {DEFAULT}"
+                "{path} sets listen-client-urls without advertise-client-urls; advertising {DEFAULT}"
             ));
             let origin = "advertise-client-urls".to_owned();
             self.settings.insert(origin.clone(), Given { value: DEFAULT.to_owned(), origin, place: None });
@@ -216,8 +223,9 @@ impl Sources {
                 Err(_) => self.errors.push(Error::usage(format!("the value of {variable} is not UTF-8"))),
             }
         }
+
         if !unknown.is_empty() {
-            self.warnings.push(format!("no setting is called so, ignored: {}", unknown.join(", ")));
+            self.warnings.push(format!("ignoring unknown environment variables: {}", unknown.join(", ")));
         }
     }
 
@@ -228,31 +236,32 @@ impl Sources {
             }
             Some(flag) if flag.origin.starts_with('-') && variable.starts_with(ETCD_PREFIX) => {
                 self.errors.push(Error::check(format!(
-                    "conflicting environment variable {variable} is shadowed by the flag {}; remove one of the two",
+                    "conflicting environment variable {variable} is shadowed by the flag {}; remove \
+                     one of the two",
                     flag.origin
                 )));
             }
-            Some(stronger) => {
-                self.warnings
-                    .push(format!("{variable} is not used: {} is given too and counts", stronger.origin));
+            Some(overriding) => {
+                self.warnings.push(format!("{variable} is not used: {} takes precedence", overriding.origin));
             }
         }
     }
 
-    /// Removes quotes, blanks and the like that files and programs have left around the values.
+    /// Removes quotes, whitespace and the like that files and programs have left around the values.
     fn unwrap(&mut self, known: &BTreeMap<String, Kind>) {
         let Sources { settings, warnings, errors } = self;
-        // A value of only quotes or blanks counts as not set.
-        settings.retain(|_, given| given.value.is_empty() || !wrapping::bare(&given.value).is_empty());
-        for (flag, given) in settings {
+        // A value of only quotes or whitespace counts as not set.
+        settings.retain(|_, setting| setting.value.is_empty() || !wrapping::bare(&setting.value).is_empty());
+
+        for (flag, setting) in settings {
             match known.get(flag) {
                 // The values of foreign flags are not used, so they cause no errors here.
                 Some(_) if foreign::names().any(|(name, _)| name == flag) => {
-                    given.value = wrapping::bare(&given.value).to_owned();
+                    setting.value = wrapping::bare(&setting.value).to_owned();
                 }
                 kind => {
                     let kind = kind.copied().unwrap_or(Kind::Value);
-                    errors.extend(wrapping::taken_off(flag, kind, given, warnings).err());
+                    errors.extend(wrapping::taken_off(flag, kind, setting, warnings).err());
                 }
             }
         }
@@ -264,34 +273,35 @@ impl Sources {
         let foreign: Vec<&str> =
             foreign::names().map(|(name, _)| name).filter(|name| self.settings.contains_key(*name)).collect();
         for name in foreign {
-            let Some(given) = self.settings.remove(name) else { continue };
-            let Given { value, origin, .. } = &given;
+            let Some(setting) = self.settings.remove(name) else { continue };
+            let Given { value, origin, .. } = &setting;
             match foreign::treatment(name, value) {
                 None => {}
                 Some(Treatment::Ignored(note)) => {
-                    self.warnings.push(given.placed(format!("{origin} is accepted but not used: {note}")));
+                    self.warnings.push(setting.placed(format!("{origin} is accepted but not used: {note}")));
                 }
                 Some(Treatment::Refused(reason)) => {
-                    let text = given.placed(format!("cannot honour {origin}={value:?}: {reason}"));
+                    let text = setting.placed(format!("cannot honour {origin}={value:?}: {reason}"));
                     self.errors.push(Error::check(text));
                 }
-                Some(Treatment::Renamed(new)) => self.rename(new, given),
+                Some(Treatment::Renamed(new)) => self.rename(new, setting),
                 Some(Treatment::FeatureGates) => match foreign::feature_gates(value) {
                     Ok(notes) => self.warnings.extend(notes),
-                    Err(why) => self.errors.push(given.invalid(&why)),
+                    Err(reason) => self.errors.push(setting.invalid(&reason)),
                 },
             }
         }
     }
 
-    fn rename(&mut self, new: &str, given: Given) {
+    fn rename(&mut self, new: &str, setting: Given) {
         if let Some(newer) = self.settings.get(new) {
-            let text = format!("{} is not used: {} is given too and counts", given.origin, newer.origin);
-            self.warnings.push(given.placed(text));
+            let text = format!("{} is not used: {} takes precedence", setting.origin, newer.origin);
+            self.warnings.push(setting.placed(text));
         } else {
-            let dashes = if given.place.is_some() { "" } else { "--" };
-            self.warnings.push(given.placed(format!("{} is the old name of {dashes}{new}", given.origin)));
-            self.settings.insert(new.to_owned(), given);
+            let dashes = if setting.place.is_some() { "" } else { "--" };
+            self.warnings
+                .push(setting.placed(format!("{} is the old name of {dashes}{new}", setting.origin)));
+            self.settings.insert(new.to_owned(), setting);
         }
     }
 }
@@ -299,11 +309,12 @@ impl Sources {
 /// Returns the configuration file that the command line names, or else the environment.
 fn named_file(pairs: &[Pair], variables: &[(String, OsString)]) -> Option<String> {
     let flag = pairs.iter().rev().find(|(name, _)| name == CONFIG_FILE).map(|(_, value)| value.clone());
-    let of_variable = |(variable, value): &(String, OsString)| {
+    let from_variable = |(variable, value): &(String, OsString)| {
         (setting_of(variable)? == CONFIG_FILE).then(|| value.to_string_lossy().into_owned())
     };
-    let given = |path: String| Some(wrapping::bare(&path).to_owned()).filter(|path| !path.is_empty());
-    flag.and_then(given).or_else(|| variables.iter().filter_map(of_variable).find_map(given))
+
+    let non_empty = |path: String| Some(wrapping::bare(&path).to_owned()).filter(|path| !path.is_empty());
+    flag.and_then(non_empty).or_else(|| variables.iter().filter_map(from_variable).find_map(non_empty))
 }
 
 /// Returns the names of the settings that are ignored because a configuration file is used.
@@ -314,11 +325,12 @@ fn ignored_beside(
 ) -> Vec<String> {
     let is_setting = |name: &str| name != CONFIG_FILE && !QUESTIONS.contains(&name);
     let flags = pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
-    let counts = |(variable, value): &&(String, OsString)| {
+    let is_relevant = |(variable, value): &&(String, OsString)| {
         let name = setting_of(variable);
         !value.is_empty() && name.is_some_and(|name| is_setting(&name) && known.contains_key(&name))
     };
-    let variables = variables.iter().filter(counts).map(|(variable, _)| variable.clone());
+    let variables = variables.iter().filter(is_relevant).map(|(variable, _)| variable.clone());
+
     let mut names: Vec<String> = flags.chain(variables).collect();
     names.dedup();
     names
@@ -327,16 +339,20 @@ fn ignored_beside(
 fn text_of(path: &str, files: Files<'_>) -> Result<String, String> {
     let bytes = files(Path::new(path)).map_err(|error| error.to_string())?;
     if bytes.len() > file::BYTES_MAX {
-        return Err(format!("it has {} bytes, {} at the most", bytes.len(), file::BYTES_MAX));
+        return Err(format!(
+            "the file has {} bytes, which exceeds the limit of {}",
+            bytes.len(),
+            file::BYTES_MAX
+        ));
     }
     encoding::text(bytes)
 }
 
 fn known_flags() -> BTreeMap<String, Kind> {
-    let own = flags::names().into_iter();
+    let native = flags::names().into_iter();
     let foreign = foreign::names().map(|(name, kind)| (name.to_owned(), kind));
-    let asking = QUESTIONS.map(|name| (name.to_owned(), Kind::Boolean));
-    own.chain(foreign).chain(asking).collect()
+    let informational = QUESTIONS.map(|name| (name.to_owned(), Kind::Boolean));
+    native.chain(foreign).chain(informational).collect()
 }
 
 fn utf8_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<String>, Error> {
@@ -362,8 +378,8 @@ fn setting_of(variable: &str) -> Option<String> {
     Some(if upper { rest.to_ascii_lowercase().replace('_', "-") } else { rest.to_owned() })
 }
 
-fn explain(mistake: Mistake) -> Error {
-    Error::usage(match mistake {
+fn explain(error: Mistake) -> Error {
+    Error::usage(match error {
         Mistake::UnknownFlag(name) => match flags::similar_to(&name) {
             Some(similar) => format!("flag provided but not defined: --{name}; did you mean {similar}?"),
             None => format!("flag provided but not defined: --{name}"),
@@ -371,7 +387,7 @@ fn explain(mistake: Mistake) -> Error {
         Mistake::NeedsValue(name) => format!("flag needs an argument: --{name}"),
         Mistake::BadSyntax(argument) => format!("bad flag syntax: {argument:?}"),
         Mistake::Stray(word, Some(boolean)) => {
-            format!("{word:?} is not a valid flag; the value of --{boolean} is written --{boolean}={word}")
+            format!("{word:?} is not a valid flag; to set a boolean, use --{boolean}={word}")
         }
         Mistake::Stray(word, None) => {
             format!("{word:?} is not a valid flag; the only subcommand is 'tenured config check'")

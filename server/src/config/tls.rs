@@ -50,11 +50,11 @@ pub enum Identity {
 /// The certificates that callers must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trust {
-    /// None.
+    /// No certificate is required.
     Anyone,
-    /// One of an authority that this system trusts.
+    /// One signed by a CA in the system trust store.
     System,
-    /// One of an authority in this file.
+    /// One signed by a CA in this file.
     Authorities(PathBuf),
 }
 
@@ -92,6 +92,7 @@ pub(super) fn tls(
     let protocol = protocol(flags, warnings)?;
     let clients = clients(flags, &protocol, warnings)?;
     let peers = peers(flags, &protocol, warnings)?;
+
     let ports = [("client", &clients), ("metrics", &clients), ("peer", &peers)];
     for ((kind, tls), urls) in ports.into_iter().zip(urls) {
         let urls: Vec<&Url> = urls.iter().map(ListenUrl::url).collect();
@@ -104,6 +105,7 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
     let pair = pair("", &flags.cert_file, &flags.key_file)?;
     let identity = identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
     let trust = trust(&flags.trusted_ca_file, flags.client_cert_auth);
+
     let checks = [
         ("client-cert-auth", flags.client_cert_auth),
         ("trusted-ca-file", file(&flags.trusted_ca_file).is_some()),
@@ -111,6 +113,7 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
         ("client-cert-allowed-hostname", !flags.client_cert_allowed_hostname.is_empty()),
     ];
     warn_of_unused("", identity.as_ref(), &trust, &checks, warnings);
+
     let Some(identity) = identity else { return Ok(None) };
     Ok(Some(Tls {
         prefix: "",
@@ -128,14 +131,17 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
 
 fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
     let caller = pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
-    let own = pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
-    let identity = identity(own, flags.peer_auto_tls, flags.self_signed_cert_validity);
-    // The other members' own certificates come from no authority.
+    let key_pair = pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
+    let identity = identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
+
+    // Self-signed peer certificates have no CA to verify them against.
     let is_checked = !matches!(identity, Some(Identity::SelfSigned { .. }));
-    let trust = match is_checked {
-        true => trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth),
-        false => Trust::Anyone,
+    let trust = if is_checked {
+        trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth)
+    } else {
+        Trust::Anyone
     };
+
     let checks = [
         ("peer-client-cert-auth", flags.peer_client_cert_auth),
         ("peer-trusted-ca-file", file(&flags.peer_trusted_ca_file).is_some()),
@@ -144,6 +150,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
         ("peer-cert-allowed-hostname", !flags.peer_cert_allowed_hostname.is_empty()),
     ];
     warn_of_unused("peer-", identity.as_ref().filter(|_| is_checked), &trust, &checks, warnings);
+
     let Some(identity) = identity else { return Ok(None) };
     let allowed_hostnames = list(&flags.peer_cert_allowed_hostname);
     let allowed_names = list(&flags.peer_cert_allowed_cn);
@@ -153,6 +160,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
                 .to_owned(),
         ));
     }
+
     Ok(Some(Tls {
         prefix: "peer-",
         identity,
@@ -167,8 +175,8 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
     }))
 }
 
-/// Warns of checks of callers that do not take place: without a certificate of its own the port has
-/// no TLS, and without authorities no caller is asked for a certificate.
+/// Warns about client certificate checks that cannot take effect: a port without a certificate
+/// has no TLS, and one without a CA requests no client certificates.
 fn warn_of_unused(
     prefix: &str,
     identity: Option<&Identity>,
@@ -181,8 +189,11 @@ fn warn_of_unused(
         (_, Trust::Anyone) => "trusted-ca-file",
         _ => return,
     };
-    for (flag, _) in checks.iter().filter(|(_, given)| *given) {
-        warnings.push(format!("--{flag} has no effect without --{prefix}{missing}: callers are not checked"));
+
+    for (flag, _) in checks.iter().filter(|(_, is_set)| *is_set) {
+        warnings.push(format!(
+            "--{flag} has no effect without --{prefix}{missing}: client certificates are not verified"
+        ));
     }
 }
 
@@ -195,14 +206,17 @@ fn check_schemes(
 ) -> Result<(), Error> {
     let prefix = if kind == "peer" { "peer-" } else { "" };
     let is_secure = |url: &&&Url| matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
+
     match (urls.iter().find(is_secure), tls) {
         (Some(url), None) => Err(Error::check(format!(
-            "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {kind} url {url} with HTTPS scheme"
+            "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {kind} url \
+             {url} with HTTPS scheme"
         ))),
         (None, Some(_)) if kind != "metrics" => {
             let url = urls.first().map(ToString::to_string).unwrap_or_default();
             warnings.push(format!(
-                "--{prefix}cert-file and its like are not used: --listen-{kind}-urls has no https:// URL, only {url} and its like"
+                "--{prefix}cert-file and related flags are not used: --listen-{kind}-urls has no \
+                 https:// URL (found {url})"
             ));
             Ok(())
         }
@@ -225,9 +239,9 @@ fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Res
     }
 }
 
-fn trust(authorities: &Option<String>, required: bool) -> Trust {
-    match file(authorities) {
-        Some(authorities) => Trust::Authorities(authorities),
+fn trust(ca_file: &Option<String>, required: bool) -> Trust {
+    match file(ca_file) {
+        Some(ca_file) => Trust::Authorities(ca_file),
         None if required => Trust::System,
         None => Trust::Anyone,
     }
@@ -244,41 +258,44 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
         "TLS1.2" => Ok(12),
         "TLS1.3" => Ok(13),
         other => Err(Error::check(format!(
-            "unexpected TLS version {other:?} for --{flag}; it is TLS1.2 or TLS1.3"
+            "unexpected TLS version {other:?} for --{flag}; expected TLS1.2 or TLS1.3"
         ))),
     };
-    let least = version("tls-min-version", &flags.tls_min_version, 12)?;
-    let most = version("tls-max-version", &flags.tls_max_version, 13)?;
-    if least > most {
+    let min_version = version("tls-min-version", &flags.tls_min_version, 12)?;
+    let max_version = version("tls-max-version", &flags.tls_max_version, 13)?;
+    if min_version > max_version {
         return Err(Error::check("--tls-min-version is greater than --tls-max-version".to_owned()));
     }
-    let asked = list(&flags.cipher_suites);
-    if least == 13 && !asked.is_empty() {
-        let text = "--cipher-suites cannot be chosen when only TLS1.3 is enabled; leave it out";
+
+    let requested = list(&flags.cipher_suites);
+    if min_version == 13 && !requested.is_empty() {
+        let text = "--cipher-suites cannot be set when only TLS1.3 is enabled; omit it";
         return Err(Error::check(text.to_owned()));
     }
+
     let mut cipher_suites = Vec::new();
-    for name in &asked {
+    for name in &requested {
         let full = if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
         if let Some(known) = SUITES.iter().find(|known| **known == full) {
             cipher_suites.push(*known);
         } else if UNSAFE.iter().any(|part| name.starts_with("TLS_") && name.contains(part)) {
-            warnings.push(format!("--cipher-suites: {name} is no longer safe and stays off"));
+            warnings.push(format!("--cipher-suites: ignoring the insecure suite {name}"));
         } else if !SUITES_OF_13.contains(&name.as_str()) {
             return Err(Error::check(format!(
-                "unexpected TLS cipher suite {name:?}; known are {}",
+                "unexpected TLS cipher suite {name:?}; supported suites: {}",
                 SUITES.join(", ")
             )));
         }
     }
-    let has_13_alone = asked.iter().all(|name| SUITES_OF_13.contains(&name.as_str()));
-    if cipher_suites.is_empty() && !has_13_alone {
+
+    let only_tls13 = requested.iter().all(|name| SUITES_OF_13.contains(&name.as_str()));
+    if cipher_suites.is_empty() && !only_tls13 {
         return Err(Error::check(format!(
-            "--cipher-suites names no safe suite; known are {}",
+            "--cipher-suites contains no secure suite; supported suites: {}",
             SUITES.join(", ")
         )));
     }
-    Ok(Protocol { tls12: least == 12, tls13: most == 13, cipher_suites })
+    Ok(Protocol { tls12: min_version == 12, tls13: max_version == 13, cipher_suites })
 }
 
 fn list(text: &str) -> Vec<String> {

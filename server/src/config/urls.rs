@@ -40,10 +40,14 @@ impl ListenUrl {
     }
 
     pub fn parse(text: &str) -> Result<ListenUrl, String> {
-        let url = Url::peer(text).map_err(|why| match why.starts_with("unexpected empty host") {
-            true => format!("expected IP in URL for binding ({})", text.trim()),
-            false => why,
+        let url = Url::peer(text).map_err(|reason| {
+            if reason.starts_with("unexpected empty host") {
+                format!("expected IP in URL for binding ({})", text.trim())
+            } else {
+                reason
+            }
         })?;
+
         // Like etcd, `localhost` is the only name that can be bound, and it means IPv4.
         let ip = match url.host() {
             "localhost" => Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)),
@@ -110,24 +114,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_listens_on_addresses_only() {
+    fn listen_url_requires_an_ip_or_localhost() {
         let address = |text| ListenUrl::parse(text).map(|url| url.address().to_string());
         assert_eq!(address("http://localhost:2379").unwrap(), "127.0.0.1:2379");
         assert_eq!(address("http://0.0.0.0:1").unwrap(), "0.0.0.0:1");
         assert_eq!(address("http://[::1]:1").unwrap(), "[::1]:1");
-        let refused = "expected IP in URL for binding (http://example.com:1)";
-        assert_eq!(address("http://example.com:1").unwrap_err(), refused);
+
+        let expected_error = "expected IP in URL for binding (http://example.com:1)";
+        assert_eq!(address("http://example.com:1").unwrap_err(), expected_error);
         assert_eq!(address("http://:1").unwrap_err(), "expected IP in URL for binding (http://:1)");
         assert_eq!(address("https://127.0.0.1:1").unwrap(), "127.0.0.1:1");
     }
 
     #[test]
-    fn clients_may_be_served_on_a_unix_socket() {
+    fn client_listen_url_accepts_unix_sockets() {
         let address = |text| ListenUrl::for_clients(text).map(|url| url.address().to_string());
         assert_eq!(address("unix:///run/tenure.sock").unwrap(), "/run/tenure.sock");
         assert_eq!(address("unix://localhost:2379").unwrap(), "localhost:2379");
         assert_eq!(address("http://127.0.0.1:1").unwrap(), "127.0.0.1:1");
         assert_eq!(address("unixs:///run/tenure.sock").unwrap(), "/run/tenure.sock");
-        assert!(ListenUrl::parse("unix:///run/a").unwrap_err().contains("other members cannot call"));
+        assert!(ListenUrl::parse("unix:///run/a").unwrap_err().contains("other members cannot reach"));
     }
 }
