@@ -67,19 +67,19 @@ pub struct Flaws {
 const IMPATIENCE: Duration = Duration::from_millis(300);
 
 impl Client {
-    pub fn new(number: usize, trade: Trade, dice: Dice, flaws: Flaws) -> Client {
-        let home = number;
+    pub fn new(number: usize, workload: Trade, rng: Dice, bugs: Flaws) -> Client {
+        let member = number;
         Client {
             number,
-            dice,
-            trade,
-            home,
+            dice: rng,
+            trade: workload,
+            home: member,
             doing: None,
             next_ms: 0,
             made: 0,
             known_at: 0,
             header_at: 0,
-            flaws,
+            flaws: bugs,
         }
     }
 
@@ -87,47 +87,53 @@ impl Client {
         self.doing.is_none()
     }
 
-    /// Processes the response, and sends the next request unless `over` is set.
-    pub fn tick(&mut self, now_ms: u64, members: &[Member], journal: &Journal, over: bool) {
-        if let Some((exchange, until_ms)) = self.doing {
-            if now_ms >= until_ms {
+    /// Processes the response, and sends the next request unless `draining` is set.
+    pub fn tick(&mut self, now_ms: u64, members: &[Member], journal: &Journal, draining: bool) {
+        if let Some((exchange, deadline_ms)) = self.doing {
+            if now_ms >= deadline_ms {
                 journal.tell(exchange, Told::Unknown("the client gave up".into()));
             }
-            let Some(told) = journal.told(exchange) else { return };
+            let Some(reply) = journal.told(exchange) else { return };
             self.doing = None;
-            self.hear(&told, now_ms, members.len());
+            self.hear(&reply, now_ms, members.len());
         }
-        if over || now_ms < self.next_ms {
+
+        if draining || now_ms < self.next_ms {
             return;
         }
+
         self.home %= members.len();
         let member = &members[self.home];
-        let Some(desk) = member.desk().filter(|_| member.serving()) else {
+        let Some(handles) = member.desk().filter(|_| member.serving()) else {
             self.move_on(now_ms, members.len());
             return;
         };
-        let ask = self.choose();
-        let exchange = journal.ask(self.number, self.home, member.lives, ask.clone());
+
+        let request = self.choose();
+        let exchange = journal.ask(self.number, self.home, member.lives, request.clone());
         self.doing = Some((exchange, now_ms + 2_000 + self.dice.below(7_000)));
-        let really = match ask {
+
+        // Planted bugs alter the request that is sent, but not the one in the journal.
+        let sent = match request {
             Ask::Get { key, serializable } => {
                 Ask::Get { key, serializable: serializable || self.flaws.trusts }
             }
-            ask => ask,
+            request => request,
         };
+
         let journal = journal.clone();
-        if self.flaws.proposes_anew && matches!(really, Ask::Put { .. }) {
-            let desk = desk.clone();
+        if self.flaws.proposes_anew && matches!(sent, Ask::Put { .. }) {
+            let handles = handles.clone();
             let journal = journal.clone();
-            let again = really.clone();
+            let duplicate = sent.clone();
             member.spawn(async move {
                 tokio::time::sleep(IMPATIENCE).await;
                 if journal.told(exchange).is_none() {
-                    errand::run(&desk, again).await;
+                    errand::run(&handles, duplicate).await;
                 }
             });
         }
-        member.spawn(async move { journal.tell(exchange, errand::run(&desk, really).await) });
+        member.spawn(async move { journal.tell(exchange, errand::run(&handles, sent).await) });
     }
 
     /// Switches to a random member after a short pause.
@@ -147,7 +153,7 @@ impl Client {
                 self.made += 1;
                 Ask::Compact { at: (self.header_at - self.dice.below(40) as i64).max(1) }
             }
-            Trade::Holder(holding) => self.hold(holding),
+            Trade::Holder(state) => self.hold(state),
         }
     }
 
@@ -155,6 +161,7 @@ impl Client {
         let mut key = PLAIN.to_vec();
         key.push(b'a' + self.dice.below(PLAIN_KEYS) as u8);
         let key = Bytes::from(key);
+
         match self.dice.below(20) {
             0..=6 => Ask::Put { key, value: self.value(), lease: 0 },
             7..=11 => Ask::Get { key, serializable: false },
@@ -164,33 +171,34 @@ impl Client {
         }
     }
 
-    fn hold(&mut self, mut holding: Holding) -> Ask {
-        let ask = match holding.lease {
+    fn hold(&mut self, mut state: Holding) -> Ask {
+        let request = match state.lease {
             None => {
-                holding = Holding {
+                state = Holding {
                     keys: 1 + self.dice.below(3),
                     renewals: self.dice.below(8),
                     ttl_s: 1 + self.dice.below(4) as i64,
                     lease: None,
                 };
-                Ask::Grant { ttl_s: holding.ttl_s }
+                Ask::Grant { ttl_s: state.ttl_s }
             }
-            Some(lease) if holding.keys > 0 => {
-                holding.keys -= 1;
+            Some(lease) if state.keys > 0 => {
+                state.keys -= 1;
                 let mut key = LEASED.to_vec();
-                key.extend_from_slice(format!("{lease:x}/{}", holding.keys).as_bytes());
+                key.extend_from_slice(format!("{lease:x}/{}", state.keys).as_bytes());
                 Ask::Put { key: key.into(), value: self.value(), lease }
             }
-            Some(lease) if holding.renewals > 0 => {
-                holding.renewals -= 1;
+            Some(lease) if state.renewals > 0 => {
+                state.renewals -= 1;
                 if self.dice.below(5) == 0 { Ask::Left { lease } } else { Ask::Renew { lease } }
             }
             Some(lease) if self.dice.below(3) == 0 => Ask::Revoke { lease },
             // The lease is abandoned, as if the client had died.
             Some(lease) => Ask::Left { lease },
         };
-        self.trade = Trade::Holder(holding);
-        ask
+
+        self.trade = Trade::Holder(state);
+        request
     }
 
     /// Returns a value that no other request uses.
@@ -199,42 +207,46 @@ impl Client {
         format!("{}-{}", self.number, self.made).into()
     }
 
-    fn hear(&mut self, told: &Told, now_ms: u64, members: usize) {
+    fn hear(&mut self, reply: &Told, now_ms: u64, members: usize) {
         self.next_ms = now_ms + self.dice.below(60);
-        if let Some(at) = told.at() {
-            self.header_at = at;
-            self.known_at = match told {
-                Told::Got { held, .. } | Told::Swapped { held: held @ Some(_), .. } => {
-                    held.as_ref().map_or(0, |held| held.at)
+        if let Some(revision) = reply.at() {
+            self.header_at = revision;
+            self.known_at = match reply {
+                Told::Got { held: entry, .. } | Told::Swapped { held: entry @ Some(_), .. } => {
+                    entry.as_ref().map_or(0, |entry| entry.at)
                 }
-                _ => at,
+                _ => revision,
             };
         }
-        let failed =
-            matches!(told, Told::Unknown(_)) || matches!(told, Told::Refused(why) if why == "NoLeader");
+
+        let failed = matches!(reply, Told::Unknown(_))
+            || matches!(reply, Told::Refused(reason) if reason == "NoLeader");
         if failed {
             self.move_on(now_ms, members);
         }
+
         match &mut self.trade {
             Trade::Worker => {}
             Trade::Compactor => self.next_ms = now_ms + 500 + self.dice.below(1_500),
-            Trade::Holder(holding) => {
-                let over = match told {
+            Trade::Holder(state) => {
+                let lease_ended = match reply {
                     Told::Granted { lease, ttl_s, .. } => {
-                        (holding.lease, holding.ttl_s) = (Some(*lease), *ttl_s);
+                        state.lease = Some(*lease);
+                        state.ttl_s = *ttl_s;
                         false
                     }
                     Told::Renewed { ttl_s } => *ttl_s <= 0,
                     Told::Revoked { .. } => true,
-                    Told::Refused(why) => why != "NoLeader" && why != "Busy",
-                    Told::Left { granted_s, .. } => granted_s.is_none() || holding.renewals == 0,
+                    Told::Refused(reason) => reason != "NoLeader" && reason != "Busy",
+                    Told::Left { granted_s, .. } => granted_s.is_none() || state.renewals == 0,
                     _ => false,
                 };
-                if over {
-                    *holding = Holding::default();
-                } else if holding.keys == 0 && !failed {
-                    let third_ms = holding.ttl_s.unsigned_abs() * 1_000 / 3;
-                    self.next_ms = now_ms + third_ms / 2 + self.dice.below(third_ms + 1);
+
+                if lease_ended {
+                    *state = Holding::default();
+                } else if state.keys == 0 && !failed {
+                    let third_of_ttl_ms = state.ttl_s.unsigned_abs() * 1_000 / 3;
+                    self.next_ms = now_ms + third_of_ttl_ms / 2 + self.dice.below(third_of_ttl_ms + 1);
                 }
             }
         }

@@ -18,63 +18,64 @@ use tenured::raft::Unavailable;
 use crate::journal::{Ask, Held, Told};
 use crate::member::Desk;
 
-pub async fn run(desk: &Desk, ask: Ask) -> Told {
-    match ask_member(desk, ask).await {
-        Ok(told) => told,
+pub async fn run(handles: &Desk, request: Ask) -> Told {
+    match ask_member(handles, request).await {
+        Ok(reply) => reply,
         Err(Error::Refused(refusal)) => Told::Refused(format!("{refusal:?}")),
-        Err(Error::Unavailable(why @ (Unavailable::NoLeader | Unavailable::Busy))) => {
-            Told::Refused(format!("{why:?}"))
+        Err(Error::Unavailable(reason @ (Unavailable::NoLeader | Unavailable::Busy))) => {
+            Told::Refused(format!("{reason:?}"))
         }
-        Err(Error::Unavailable(why)) => Told::Unknown(format!("{why:?}")),
+        Err(Error::Unavailable(reason)) => Told::Unknown(format!("{reason:?}")),
         Err(Error::Fatal(fatal)) => Told::Unknown(fatal.0),
         Err(
-            no @ (Error::TooLarge
+            error @ (Error::TooLarge
             | Error::Budget(_)
             | Error::Membership(_)
             | Error::NotLeader
             | Error::BadTransferee
             | Error::TransferFailed),
-        ) => Told::Refused(format!("{no:?}")),
+        ) => Told::Refused(format!("{error:?}")),
     }
 }
 
-async fn ask_member(desk: &Desk, ask: Ask) -> Result<Told, Error> {
-    let Desk { writer, reader, leases, .. } = desk;
-    Ok(match ask {
+async fn ask_member(handles: &Desk, request: Ask) -> Result<Told, Error> {
+    let Desk { writer, reader, leases, .. } = handles;
+
+    Ok(match request {
         Ask::Put { key, value, lease } => {
             let put = PutRequest { key, value, lease, ..PutRequest::default() };
             Told::Put { at: writer.write(command(Operation::Put(put))).await?.revision.0 }
         }
         Ask::Get { key, serializable } => {
-            let request = RangeRequest { key, serializable, ..RangeRequest::default() };
-            let (answer, at) = reader.range(None, &request).await?;
-            Told::Got { at: at.0, held: answer.kvs.first().map(held) }
+            let range = RangeRequest { key, serializable, ..RangeRequest::default() };
+            let (result, revision) = reader.range(None, &range).await?;
+            Told::Got { at: revision.0, held: result.kvs.first().map(held) }
         }
-        Ask::Swap { key, at, value } => {
-            swapped(writer.write(command(Operation::Txn(swap(key, at, value)))).await?)
+        Ask::Swap { key, at: revision, value } => {
+            swapped(writer.write(command(Operation::Txn(swap(key, revision, value)))).await?)
         }
         Ask::Delete { key } => {
             let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
             let Written { response, revision, .. } =
                 writer.write(command(Operation::DeleteRange(delete))).await?;
-            let count = if let Response::DeleteRange(answer) = response { answer.deleted } else { -1 };
+            let count = if let Response::DeleteRange(result) = response { result.deleted } else { -1 };
             Told::Deleted { at: revision.0, count }
         }
-        Ask::Compact { at } => {
-            let compact = CompactionRequest { revision: at, physical: false };
+        Ask::Compact { at: revision } => {
+            let compact = CompactionRequest { revision, physical: false };
             writer.write(command(Operation::Compact(compact))).await?;
             Told::Compacted
         }
         Ask::Grant { ttl_s } => {
-            let (lease, ttl_s, at) = leases.grant(Some(Author::default()), 0, ttl_s).await?;
-            Told::Granted { at: at.0, lease: lease.0, ttl_s }
+            let (lease, ttl_s, revision) = leases.grant(Some(Author::default()), 0, ttl_s).await?;
+            Told::Granted { at: revision.0, lease: lease.0, ttl_s }
         }
         Ask::Renew { lease } => {
-            let asked = [LeaseId(lease)];
-            let known = leases.renew(&asked).await?.known.first().map(|(_, ttl_s)| *ttl_s);
+            let ids = [LeaseId(lease)];
+            let known = leases.renew(&ids).await?.known.first().map(|(_, ttl_s)| *ttl_s);
             let ttl_s = match known {
                 Some(ttl_s) => Some(ttl_s),
-                None => leases.renew_patiently(&asked).await?.first().copied(),
+                None => leases.renew_patiently(&ids).await?.first().copied(),
             };
             Told::Renewed { ttl_s: ttl_s.unwrap_or(-1) }
         }
@@ -82,8 +83,8 @@ async fn ask_member(desk: &Desk, ask: Ask) -> Result<Told, Error> {
             Told::Revoked { at: leases.revoke(Some(Author::default()), LeaseId(lease)).await?.0 }
         }
         Ask::Left { lease } => {
-            let (left, at) = leases.time_to_live(None, LeaseId(lease), false).await?;
-            Told::Left { at: at.0, granted_s: left.map(|left| left.granted_s) }
+            let (remaining, revision) = leases.time_to_live(None, LeaseId(lease), false).await?;
+            Told::Left { at: revision.0, granted_s: remaining.map(|remaining| remaining.granted_s) }
         }
     })
 }
@@ -92,16 +93,17 @@ fn command(operation: Operation) -> Command {
     Command { operation: Some(operation), ..Command::default() }
 }
 
-fn swap(key: Bytes, at: i64, value: Bytes) -> TxnRequest {
+fn swap(key: Bytes, revision: i64, value: Bytes) -> TxnRequest {
     let compare = Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Mod as i32,
         key: key.clone(),
-        target_union: Some(TargetUnion::ModRevision(at)),
+        target_union: Some(TargetUnion::ModRevision(revision)),
         ..Compare::default()
     };
     let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
     let get = RangeRequest { key, ..RangeRequest::default() };
+
     TxnRequest {
         compare: vec![compare],
         success: vec![RequestOp { request: Some(TxnOperation::RequestPut(put)) }],
@@ -111,15 +113,16 @@ fn swap(key: Bytes, at: i64, value: Bytes) -> TxnRequest {
 
 fn swapped(written: Written) -> Told {
     let Written { response, revision, .. } = written;
-    let Response::Txn(answer) = response else {
-        return Told::Unknown(format!("a txn was answered with {response:?}"));
+    let Response::Txn(txn) = response else {
+        return Told::Unknown(format!("unexpected response to a transaction: {response:?}"));
     };
-    let first = answer.responses.into_iter().next().and_then(|response| response.response);
-    let held = match first {
+
+    let first = txn.responses.into_iter().next().and_then(|response| response.response);
+    let entry = match first {
         Some(Outcome::ResponseRange(range)) => range.kvs.first().map(held),
         _ => None,
     };
-    Told::Swapped { at: revision.0, done: answer.succeeded, held }
+    Told::Swapped { at: revision.0, done: txn.succeeded, held: entry }
 }
 
 pub fn held(kv: &KeyValue) -> Held {

@@ -1,5 +1,4 @@
-//! Injects faults and repairs them. The seed determines which faults happen, and when. What must
-//! hold meanwhile is checked elsewhere.
+//! Injects faults and repairs them. The seed determines which faults happen, and when.
 
 use std::fmt;
 
@@ -101,9 +100,9 @@ enum Wound {
 }
 
 impl Faults {
-    pub fn new(mut dice: Dice) -> Faults {
-        let next_ms = 500 + dice.below(1_500);
-        Faults { dice, next_ms, wounds: Vec::new(), down: Vec::new(), pass_on_ms: Vec::new() }
+    pub fn new(mut rng: Dice) -> Faults {
+        let next_ms = 500 + rng.below(1_500);
+        Faults { dice: rng, next_ms, wounds: Vec::new(), down: Vec::new(), pass_on_ms: Vec::new() }
     }
 
     /// Repairs faults and starts members that are due, and injects a new fault if it is time.
@@ -114,9 +113,11 @@ impl Faults {
         if self.pass_on_ms.extract_if(.., |due_ms| *due_ms <= now_ms).count() > 0 {
             self.pass_lead_on(members);
         }
+
         if now_ms < self.next_ms {
             return None;
         }
+
         self.next_ms = now_ms + 100 + self.dice.below(2_500);
         let fault = self.draw(members);
         self.harm(&fault, now_ms, members, network);
@@ -129,10 +130,11 @@ impl Faults {
         self.wounds.clear();
         for member in members.iter_mut() {
             member.slow_disk(DISK_MS);
-            if let Some(life) = &mut member.life {
-                life.frozen_until_ms = life.frozen_until_ms.min(now_ms);
+            if let Some(process) = &mut member.life {
+                process.frozen_until_ms = process.frozen_until_ms.min(now_ms);
             }
         }
+
         for (due_ms, _) in &mut self.down {
             *due_ms = now_ms;
         }
@@ -146,13 +148,14 @@ impl Faults {
                 member.die(Death::Killed);
             }
         }
+
         let due: Vec<usize> =
             self.down.iter().filter(|(due_ms, _)| *due_ms <= now_ms).map(|(_, member)| *member).collect();
         for index in due {
             if members[index].life.is_none() {
                 self.down.retain(|(_, member)| *member != index);
-                let dice = Dice::seeded(self.dice.number());
-                members[index].start(now_ms, dice);
+                let rng = Dice::seeded(self.dice.number());
+                members[index].start(now_ms, rng);
             }
         }
     }
@@ -162,8 +165,9 @@ impl Faults {
         let member = self.victim(members);
         let other = (member + 1 + self.dice.below(count.max(2) - 1) as usize) % members.len();
         let ms = 200 + self.dice.below(3_500);
-        let alone = members.len() == 1;
-        match self.dice.below(if alone { 7 } else { 21 }) {
+        let single_member = members.len() == 1;
+
+        match self.dice.below(if single_member { 7 } else { 21 }) {
             0 | 1 => Fault::Die {
                 member,
                 death: Death::PowerCut { seed: self.dice.number() },
@@ -180,8 +184,8 @@ impl Faults {
             }
             12 => Fault::OneWay { from: member, to: other, ms },
             13 | 14 => {
-                let least = self.dice.below(60);
-                let delay_ms = (least, least + self.dice.below(300));
+                let min_ms = self.dice.below(60);
+                let delay_ms = (min_ms, min_ms + self.dice.below(300));
                 Fault::Delay { from: member, to: other, delay_ms, ms }
             }
             15 => Fault::Reset { one: member, other },
@@ -199,9 +203,10 @@ impl Faults {
 
     /// Chooses a member at random. The leader is more likely than others.
     fn victim(&mut self, members: &[Member]) -> usize {
-        let leads =
-            |member: &&Member| member.desk().is_some_and(|desk| desk.consensus.leadership().borrow().here);
-        match members.iter().find(leads).filter(|_| self.dice.below(2) == 0) {
+        let is_leader = |member: &&Member| {
+            member.desk().is_some_and(|handles| handles.consensus.leadership().borrow().here)
+        };
+        match members.iter().find(is_leader).filter(|_| self.dice.below(2) == 0) {
             Some(leader) => leader.index,
             None => self.dice.below(members.len() as u64) as usize,
         }
@@ -209,9 +214,9 @@ impl Faults {
 
     fn harm(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
         match fault {
-            Fault::Die { member, death, down_ms } => {
+            Fault::Die { member, death: kind, down_ms } => {
                 if members[*member].life.is_some() {
-                    members[*member].die(*death);
+                    members[*member].die(*kind);
                     self.down.push((now_ms + down_ms, *member));
                 }
             }
@@ -221,8 +226,8 @@ impl Faults {
                     self.down.push((now_ms + down_ms, *member));
                 }
             }
-            Fault::KillMajority { members: victims, down_ms } => {
-                for (member, down_ms) in victims.iter().zip(down_ms) {
+            Fault::KillMajority { members: targets, down_ms } => {
+                for (member, down_ms) in targets.iter().zip(down_ms) {
                     let fault = Fault::Die { member: *member, death: Death::Killed, down_ms: *down_ms };
                     self.harm(&fault, now_ms, members, network);
                 }
@@ -231,8 +236,8 @@ impl Faults {
                 self.pass_on_ms.extend((0..*times).map(|time| now_ms + time * pause_ms));
             }
             Fault::Freeze { member, ms } => {
-                if let Some(life) = &mut members[*member].life {
-                    life.frozen_until_ms = now_ms + ms;
+                if let Some(process) = &mut members[*member].life {
+                    process.frozen_until_ms = now_ms + ms;
                 }
             }
             Fault::Isolate { member, ms } => self.split(&[*member], now_ms + ms, members.len(), network),
@@ -252,8 +257,8 @@ impl Faults {
                 }
             }
             Fault::Reset { one, other } => network.reset(*one, *other),
-            Fault::SlowDisk { member, most_ms, ms } => {
-                members[*member].slow_disk(*most_ms);
+            Fault::SlowDisk { member, most_ms: max_ms, ms } => {
+                members[*member].slow_disk(*max_ms);
                 self.wounds.push((now_ms + ms, Wound::SlowDisk { member: *member }));
             }
         }
@@ -262,7 +267,7 @@ impl Faults {
     fn pass_lead_on(&mut self, members: &[Member]) {
         let to = member_id(self.dice.below(members.len() as u64) as usize).0;
         for member in members {
-            let Some(consensus) = member.desk().map(|desk| desk.consensus) else { continue };
+            let Some(consensus) = member.desk().map(|handles| handles.consensus) else { continue };
             if consensus.leadership().borrow().here {
                 // This fails if the member has lost the leadership in the meantime.
                 member.spawn(async move {
@@ -282,8 +287,8 @@ impl Faults {
     }
 
     fn mend(&mut self, now_ms: u64, members: &[Member], network: &Network) {
-        for (_, wound) in self.wounds.extract_if(.., |(until_ms, _)| *until_ms <= now_ms) {
-            match wound {
+        for (_, fault) in self.wounds.extract_if(.., |(until_ms, _)| *until_ms <= now_ms) {
+            match fault {
                 Wound::Cut { from, to } => network.cut(from, to, false),
                 Wound::Blocked { from, to } => network.block(from, to, None),
                 Wound::Delayed { from, to } => network.delay(from, to, (0, 2)),

@@ -1,7 +1,7 @@
-//! Replaces a leader whose peers' answers are held back, as TCP does while it repairs a connection. They
-//! arrive when there is a new leader, but before the former one hears of it. They must not pass for
-//! answers to its latest messages: its reads must return every write that was acknowledged before
-//! they began, or fail.
+//! Replaces a leader while its peers' responses are delayed, as by TCP retransmissions. They arrive
+//! after a new leader is elected, but before the former leader knows that. It must not mistake them
+//! for responses to its latest messages: its reads must return every write that was acknowledged
+//! before they started, or fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -19,8 +19,8 @@ use crate::trio::{MEMBERS, Trio};
 const WRITERS: usize = 8;
 /// Delay between healthy members. It keeps several messages in flight.
 const DELAY_MS: (u64, u64) = (5, 10);
-/// Time for which the answers are held back. It is longer than an election takes, and shorter than the
-/// time after which a silent connection is closed.
+/// Delay of the responses. It is longer than an election takes, and shorter than the time after
+/// which a silent connection is closed.
 const HELD_BACK_MS: (u64, u64) = (1_500, 1_700);
 /// Time between the election of the next leader and the reads at the former one.
 const LED_MS: u64 = 100;
@@ -36,7 +36,7 @@ pub struct Reads {
     pub stale: Vec<String>,
 }
 
-/// Replaces the leader in this way as often as `times` says.
+/// Replaces the leader `times` times, and reads from each former leader.
 ///
 /// # Errors
 /// A member did not begin to serve, or no other member led in time.
@@ -46,52 +46,65 @@ pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> 
     let reads = Arc::new(Mutex::new(Reads::default()));
     for member in 0..MEMBERS {
         for number in 0..WRITERS {
-            trio.spawn(member, |desk| write(desk, number, written.clone()))?;
+            trio.spawn(member, |handles| write(handles, number, written.clone()))?;
         }
     }
+
     for _ in 0..times {
-        let calm_ms = 1_000 + trio.dice.below(100);
-        trio.live(calm_ms);
+        let healthy_ms = 1_000 + trio.dice.below(100);
+        trio.live(healthy_ms);
+
         let former = trio.one_that_leads(true)?;
         let others = (0..MEMBERS).filter(|other| *other != former);
-        others.clone().for_each(|other| trio.network.delay(other, former, HELD_BACK_MS));
+        for other in others.clone() {
+            trio.network.delay(other, former, HELD_BACK_MS);
+        }
         trio.live(20);
-        others.clone().for_each(|other| trio.network.cut(former, other, true));
+        for other in others.clone() {
+            trio.network.cut(former, other, true);
+        }
         trio.another_leads(former)?;
         trio.live(LED_MS);
-        trio.spawn(former, |desk| read(desk, written.clone(), reads.clone()))?;
+
+        trio.spawn(former, |handles| read(handles, written.clone(), reads.clone()))?;
         trio.live(HELD_BACK_MS.1);
+
         for other in others {
             trio.network.cut(former, other, false);
             trio.network.delay(other, former, DELAY_MS);
         }
     }
+
     let reads = reads.lock().clone();
     Ok(reads)
 }
 
 /// Writes repeatedly while the member leads. `written` is the latest revision that any client got for
 /// a write.
-async fn write(desk: Desk, number: usize, written: Arc<AtomicI64>) {
+async fn write(handles: Desk, number: usize, written: Arc<AtomicI64>) {
     let key = Bytes::from(format!("writer {number}"));
-    let mut leadership = desk.consensus.leadership();
-    while leadership.wait_for(|now| now.here).await.is_ok() {
+    let mut leadership = handles.consensus.leadership();
+
+    while leadership.wait_for(|state| state.here).await.is_ok() {
         let put = Ask::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
-        match errand::run(&desk, put).await {
-            Told::Put { at } => drop(written.fetch_max(at, Ordering::Relaxed)),
+        match errand::run(&handles, put).await {
+            Told::Put { at: revision } => drop(written.fetch_max(revision, Ordering::Relaxed)),
             _ => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
-async fn read(desk: Desk, written: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
-    let least = written.load(Ordering::Relaxed);
+async fn read(handles: Desk, written: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
+    let acknowledged = written.load(Ordering::Relaxed);
     let get = Ask::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
-    if let Told::Got { at, .. } = errand::run(&desk, get).await {
+
+    if let Told::Got { at: revision, .. } = errand::run(&handles, get).await {
         let mut reads = reads.lock();
         reads.answered += 1;
-        if at < least {
-            reads.stale.push(format!("a read returned revision {at} after {least} was acknowledged"));
+        if revision < acknowledged {
+            reads
+                .stale
+                .push(format!("a read returned revision {revision} after {acknowledged} was acknowledged"));
         }
     }
 }

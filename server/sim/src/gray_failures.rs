@@ -53,31 +53,32 @@ impl Trio {
         self.consensus(member).health().borrow().problem
     }
 
-    fn send(&self, member: usize, ask: Ask) -> mpsc::Receiver<Told> {
+    fn send(&self, member: usize, request: Ask) -> mpsc::Receiver<Told> {
         let (respond, response) = mpsc::sync_channel(1);
-        self.spawn(member, |desk| async move { drop(respond.send(errand::run(&desk, ask).await)) }).unwrap();
+        self.spawn(member, |handles| async move { drop(respond.send(errand::run(&handles, request).await)) })
+            .unwrap();
         response
     }
 
     #[track_caller]
-    fn request(&mut self, member: usize, ask: Ask, within_ms: u64) -> Told {
-        let response = self.send(member, ask);
-        let told = (0..within_ms).find_map(|_| {
+    fn request(&mut self, member: usize, request: Ask, within_ms: u64) -> Told {
+        let response = self.send(member, request);
+        let reply = (0..within_ms).find_map(|_| {
             self.live(1);
             response.try_recv().ok()
         });
-        told.expect("no response in time")
+        reply.expect("no response in time")
     }
 
     #[track_caller]
     fn write(&mut self, member: usize, within_ms: u64) {
-        let told = self.request(member, put(), within_ms);
-        assert!(matches!(told, Told::Put { .. }), "{told:?}");
+        let reply = self.request(member, put(), within_ms);
+        assert!(matches!(reply, Told::Put { .. }), "{reply:?}");
     }
 
     fn grant(&mut self, member: usize) -> i64 {
         let Told::Granted { lease, .. } = self.request(member, Ask::Grant { ttl_s: 5 }, 100) else {
-            panic!()
+            panic!("the grant failed")
         };
         lease
     }
@@ -85,8 +86,8 @@ impl Trio {
     #[track_caller]
     fn keep_alive(&mut self, member: usize, lease: i64, seconds: u64) {
         for _ in 0..seconds {
-            let told = self.request(member, Ask::Renew { lease }, 100);
-            assert!(matches!(told, Told::Renewed { ttl_s: 5 }), "{told:?}");
+            let reply = self.request(member, Ask::Renew { lease }, 100);
+            assert!(matches!(reply, Told::Renewed { ttl_s: 5 }), "{reply:?}");
             self.live(1_000);
         }
     }
@@ -137,7 +138,7 @@ fn leader_with_a_hung_log_hands_over_and_recovers() {
 }
 
 #[test]
-fn hung_log_of_an_idle_leader_costs_no_lease() {
+fn leases_survive_hung_log_of_idle_leader() {
     simulate(|trio, [leader, follower, _]| {
         let lease = trio.grant(leader);
         trio.members[leader].slow_disk(HUNG);
@@ -164,7 +165,7 @@ fn leader_with_a_hung_store_hands_over() {
 }
 
 #[test]
-fn follower_with_a_hung_log_reports_it_and_releases_its_clients() {
+fn follower_with_hung_log_reports_it_and_fails_requests() {
     simulate(|trio, [leader, follower, _]| {
         trio.members[follower].slow_disk(HUNG);
         assert!(matches!(trio.request(follower, put(), 8_000), Told::Unknown(_)));
@@ -185,6 +186,7 @@ fn stalled_follower_is_not_elected() {
             let _hung = trio.hang_store(members[stalled]);
             trio.write(members[0], 100);
             trio.live(5_500);
+
             trio.kill(members[0]);
             assert_eq!(trio.another_leads(members[0]), Ok(members[healthy]));
         });
@@ -196,8 +198,12 @@ fn renewals_do_not_wait_for_the_disks_of_followers() {
     simulate(|trio, [leader, followers @ ..]| {
         let lease = trio.grant(leader);
         trio.live(100);
-        followers.iter().for_each(|follower| trio.members[*follower].slow_disk(HUNG));
+
+        for follower in followers {
+            trio.members[follower].slow_disk(HUNG);
+        }
         trio.send(leader, put());
+
         trio.keep_alive(leader, lease, 6);
         assert_eq!(trio.problem(leader), Some(Problem::QuorumStalled));
         trio.assert_elections(0);
@@ -207,11 +213,15 @@ fn renewals_do_not_wait_for_the_disks_of_followers() {
 #[test]
 fn slow_disks_on_all_members_cause_no_election() {
     simulate(|trio, [leader, ..]| {
-        trio.members.iter().for_each(|member| member.slow_disk(2_500));
+        for member in &trio.members {
+            member.slow_disk(2_500);
+        }
+
         for _ in 0..100 {
             trio.send(leader, put());
             trio.live(200);
         }
+
         trio.assert_elections(0);
     });
 }
@@ -239,7 +249,9 @@ fn slow_apply_on_all_members_causes_no_election() {
 fn unreachable_leader_hands_over_and_does_not_return() {
     for block in Block::ALL {
         simulate(move |trio, [leader, followers @ ..]| {
-            followers.iter().for_each(|follower| trio.network.block(*follower, leader, Some(block)));
+            for follower in followers {
+                trio.network.block(follower, leader, Some(block));
+            }
             trio.write(followers[0], 4_000);
             trio.live(8_000);
             assert_eq!(trio.problem(leader), Some(Problem::NoLeader));
@@ -269,9 +281,12 @@ fn single_follower_that_cannot_connect_reports_it() {
 fn leader_returns_if_no_other_member_can_open_connections() {
     simulate(|trio, [leader, followers @ ..]| {
         for follower in followers {
-            (0..MEMBERS).for_each(|to| trio.network.block(follower, to, Some(Block::UnknownName)));
+            for to in 0..MEMBERS {
+                trio.network.block(follower, to, Some(Block::UnknownName));
+            }
         }
         trio.live(7_000);
+
         for _ in 0..10 {
             trio.write(leader, 100);
             trio.live(500);
@@ -282,7 +297,9 @@ fn leader_returns_if_no_other_member_can_open_connections() {
 #[test]
 fn leader_that_only_sends_is_replaced() {
     simulate(|trio, [leader, followers @ ..]| {
-        followers.iter().for_each(|follower| trio.network.cut(*follower, leader, true));
+        for follower in followers {
+            trio.network.cut(follower, leader, true);
+        }
         trio.write(followers[0], 3_500);
     });
 }
@@ -308,7 +325,7 @@ fn pauses_below_the_election_timeout_cause_no_election() {
 }
 
 #[test]
-fn leader_that_restarts_at_once_is_replaced_at_once() {
+fn restarted_leader_is_replaced_immediately() {
     simulate(|trio, [leader, follower, _]| {
         trio.kill(leader);
         trio.power_on(leader);
@@ -335,12 +352,12 @@ fn follower_that_lost_acknowledged_entries_stops() {
 
 #[test]
 fn member_stops_if_the_leader_contradicts_its_committed_entries() {
-    simulate(|trio, [leader, forgetful, behind]| {
-        trio.kill(behind);
+    simulate(|trio, [leader, wiped, lagging]| {
+        trio.kill(lagging);
         trio.write(leader, 100);
         trio.kill(leader);
-        trio.lose_volume(forgetful);
-        trio.power_on(behind);
+        trio.lose_volume(wiped);
+        trio.power_on(lagging);
         trio.another_leads(leader).unwrap();
 
         trio.power_on(leader);

@@ -38,7 +38,7 @@ impl Scene<'_> {
     }
 }
 
-/// A member during one of its lives.
+/// Access to a member's state during one of its runs.
 pub struct Sight {
     pub member: usize,
     pub life: u64,
@@ -49,16 +49,26 @@ pub struct Sight {
 }
 
 impl Sight {
-    pub fn refresh(sight: &mut Option<Sight>, member: &Member) {
-        if sight.as_ref().is_some_and(|sight| member.life.is_none() || sight.life != member.lives) {
-            *sight = None;
+    pub fn refresh(probe: &mut Option<Sight>, member: &Member) {
+        if probe.as_ref().is_some_and(|probe| member.life.is_none() || probe.life != member.lives) {
+            *probe = None;
         }
-        match sight {
-            Some(sight) => (sight.serving, sight.paused) = (member.serving(), member.paused()),
+
+        match probe {
+            Some(probe) => {
+                probe.serving = member.serving();
+                probe.paused = member.paused();
+            }
             None => {
-                let (Some(desk), Some(wal)) = (member.desk(), member.wal()) else { return };
-                let (member, life) = (member.index, member.lives);
-                *sight = Some(Sight { member, life, desk, wal, serving: false, paused: false });
+                let (Some(handles), Some(wal)) = (member.desk(), member.wal()) else { return };
+                *probe = Some(Sight {
+                    member: member.index,
+                    life: member.lives,
+                    desk: handles,
+                    wal,
+                    serving: false,
+                    paused: false,
+                });
             }
         }
     }
@@ -76,12 +86,12 @@ pub trait Invariant {
     fn law(&self) -> &'static str;
 
     /// Checks the invariant at every step.
-    fn look(&mut self, _scene: &Scene<'_>) -> Result<(), String> {
+    fn look(&mut self, _context: &Scene<'_>) -> Result<(), String> {
         Ok(())
     }
 
-    /// Checks the invariant at the end, when everything has come to rest.
-    fn conclude(&mut self, _scene: &Scene<'_>) -> Result<(), String> {
+    /// Checks the invariant at the end, when the cluster is quiescent.
+    fn conclude(&mut self, _context: &Scene<'_>) -> Result<(), String> {
         Ok(())
     }
 

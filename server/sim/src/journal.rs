@@ -106,13 +106,13 @@ impl Told {
     /// Returns the revision in the header.
     pub fn at(&self) -> Option<i64> {
         match self {
-            Told::Put { at }
-            | Told::Got { at, .. }
-            | Told::Swapped { at, .. }
-            | Told::Deleted { at, .. }
-            | Told::Granted { at, .. }
-            | Told::Revoked { at }
-            | Told::Left { at, .. } => Some(*at),
+            Told::Put { at: revision }
+            | Told::Got { at: revision, .. }
+            | Told::Swapped { at: revision, .. }
+            | Told::Deleted { at: revision, .. }
+            | Told::Granted { at: revision, .. }
+            | Told::Revoked { at: revision }
+            | Told::Left { at: revision, .. } => Some(*revision),
             Told::Compacted | Told::Renewed { .. } | Told::Refused(_) | Told::Unknown(_) => None,
         }
     }
@@ -132,11 +132,11 @@ pub struct Exchange {
 
 impl fmt::Display for Exchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Exchange { client, member, life, ask, asked, told } = self;
-        write!(f, "client {client} asked member {} (life {life}) at {} ms: {ask:?}; ", member + 1, asked.ms)?;
-        match told {
-            Some((moment, told)) => write!(f, "told at {} ms: {told:?}", moment.ms),
-            None => f.write_str("not told yet"),
+        let Exchange { client, member, life: run, ask: request, asked: sent, told: reply } = self;
+        write!(f, "client {client} to member {} (run {run}) at {} ms: {request:?}; ", member + 1, sent.ms)?;
+        match reply {
+            Some((moment, reply)) => write!(f, "response at {} ms: {reply:?}", moment.ms),
+            None => f.write_str("no response yet"),
         }
     }
 }
@@ -162,37 +162,38 @@ impl Journal {
 
     /// Returns a new moment, later than all before.
     pub fn moment(&self) -> Moment {
-        let mut pages = self.pages.lock();
-        pages.now.seq += 1;
-        pages.now
+        let mut state = self.pages.lock();
+        state.now.seq += 1;
+        state.now
     }
 
-    pub fn ask(&self, client: usize, member: usize, life: u64, ask: Ask) -> usize {
-        let asked = self.moment();
-        let mut pages = self.pages.lock();
-        pages.exchanges.push(Exchange { client, member, life, ask, asked, told: None });
-        pages.exchanges.len() - 1
+    pub fn ask(&self, client: usize, member: usize, run: u64, request: Ask) -> usize {
+        let sent = self.moment();
+        let mut state = self.pages.lock();
+        state.exchanges.push(Exchange { client, member, life: run, ask: request, asked: sent, told: None });
+        state.exchanges.len() - 1
     }
 
     /// Records the response. Only the first one for an exchange counts.
-    pub fn tell(&self, number: usize, told: Told) {
+    pub fn tell(&self, number: usize, reply: Told) {
         let moment = self.moment();
-        let mut pages = self.pages.lock();
-        let exchange = &mut pages.exchanges[number];
+        let mut state = self.pages.lock();
+        let exchange = &mut state.exchanges[number];
+
         if exchange.told.is_none() {
-            exchange.told = Some((moment, told));
+            exchange.told = Some((moment, reply));
             let line = exchange.to_string();
-            pages.hash.fold(line.as_bytes());
+            state.hash.fold(line.as_bytes());
         }
     }
 
     pub fn told(&self, number: usize) -> Option<Told> {
-        self.pages.lock().exchanges[number].told.as_ref().map(|(_, told)| told.clone())
+        self.pages.lock().exchanges[number].told.as_ref().map(|(_, reply)| reply.clone())
     }
 
     /// Adds another event to the hash.
-    pub fn note(&self, what: &str) {
-        self.pages.lock().hash.fold(what.as_bytes());
+    pub fn note(&self, event: &str) {
+        self.pages.lock().hash.fold(event.as_bytes());
     }
 
     pub fn exchanges(&self) -> Vec<Exchange> {
@@ -203,9 +204,9 @@ impl Journal {
         self.pages.lock().exchanges.len()
     }
 
-    /// Passes the exchanges from `from` on to `look` without copying them.
-    pub fn read<T>(&self, from: usize, look: impl FnOnce(&[Exchange]) -> T) -> T {
-        look(self.pages.lock().exchanges.get(from..).unwrap_or_default())
+    /// Passes the exchanges from `from` on to `visit` without copying them.
+    pub fn read<T>(&self, from: usize, visit: impl FnOnce(&[Exchange]) -> T) -> T {
+        visit(self.pages.lock().exchanges.get(from..).unwrap_or_default())
     }
 
     pub fn hash(&self) -> u64 {

@@ -1,6 +1,6 @@
-//! A simulated member. Its disk survives restarts. Each run from a start to its end is a *life*,
-//! which runs the server's own `Node` on a runtime whose time advances only with the simulation.
-//! This module can start, advance and end a member in every possible way, but does not decide when.
+//! A simulated member. Its disk survives restarts. Each start creates a process, which runs the
+//! server's own `Node` on a runtime whose time advances only with the simulation. This module can
+//! start, advance and stop a member in every possible way, but does not decide when.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -115,7 +115,7 @@ pub struct Desk {
     pub consensus: Consensus,
 }
 
-/// An abrupt end of a member's life.
+/// An abrupt end of a member's process.
 #[derive(Clone, Copy, Debug)]
 pub enum Death {
     /// The process is killed. The kernel keeps everything written, and closes the connections.
@@ -125,12 +125,12 @@ pub enum Death {
 }
 
 impl Member {
-    pub fn new(index: usize, charter: Charter, network: &Network, rate_ppm: u64) -> Member {
+    pub fn new(index: usize, config: Charter, network: &Network, rate_ppm: u64) -> Member {
         let disk = FakeDisk::default();
         disk.allow_direct_writes();
         Member {
             index,
-            charter,
+            charter: config,
             disk,
             memory: Memory::default(),
             station: network.station(index),
@@ -141,36 +141,38 @@ impl Member {
         }
     }
 
-    pub fn start(&mut self, now_ms: u64, mut dice: Dice) {
+    pub fn start(&mut self, now_ms: u64, mut rng: Dice) {
         self.network.power(self.index, true);
         self.lives += 1;
-        let runtime = runtime(&mut dice);
+
+        let runtime = runtime(&mut rng);
         let base = runtime.block_on(async { Instant::now() });
-        let hall = Arc::new(Mutex::new(Hall::default()));
+        let published = Arc::new(Mutex::new(Hall::default()));
         let (stop, stopped) = oneshot::channel();
         let disk_ms = Arc::new(AtomicU64::new(DISK_MS));
-        let life = Living {
+        let task = Living {
             index: self.index,
             charter: self.charter.clone(),
             disk: self.disk.clone(),
             memory: self.memory.clone(),
             net: Arc::new(self.station.clone()),
             clock: Arc::new(LocalClock { base, unix_ms: UNIX_EPOCH_OF_WORLD.as_millis() as u64 + now_ms }),
-            hall: hall.clone(),
+            hall: published.clone(),
             disk_ms: disk_ms.clone(),
-            dice,
+            dice: rng,
         };
         runtime.spawn(async move {
-            let hall = life.hall.clone();
-            let outcome = life.run(stopped).await;
-            hall.lock().ended = Some(outcome);
+            let published = task.hall.clone();
+            let outcome = task.run(stopped).await;
+            published.lock().ended = Some(outcome);
         });
+
         self.life = Some(Life {
             runtime,
             base,
             began_ms: now_ms,
             lived_ms: 0,
-            hall,
+            hall: published,
             stop: Some(stop),
             disk_ms,
             frozen_until_ms: 0,
@@ -179,79 +181,82 @@ impl Member {
 
     /// Returns whether the member's process is suspended.
     pub fn paused(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| life.frozen_until_ms > 0)
+        self.life.as_ref().is_some_and(|process| process.frozen_until_ms > 0)
     }
 
     /// Runs the member up to this simulated time.
     pub fn step(&mut self, now_ms: u64) {
         let rate_ppm = self.rate_ppm;
-        let Some(life) = &mut self.life else { return };
-        if now_ms < life.frozen_until_ms {
+        let Some(process) = &mut self.life else { return };
+        if now_ms < process.frozen_until_ms {
             return;
         }
-        let until_ms = (now_ms - life.began_ms) * rate_ppm / 1_000_000;
-        if until_ms <= life.lived_ms {
+        let until_ms = (now_ms - process.began_ms) * rate_ppm / 1_000_000;
+        if until_ms <= process.lived_ms {
             return;
         }
-        let target = life.base + Duration::from_millis(until_ms);
-        let missed_ms = until_ms - life.lived_ms;
-        life.runtime.block_on(async {
-            if life.frozen_until_ms > 0 {
+
+        let target = process.base + Duration::from_millis(until_ms);
+        let missed_ms = until_ms - process.lived_ms;
+        process.runtime.block_on(async {
+            if process.frozen_until_ms > 0 {
                 // After a suspension, the clock has jumped.
                 tokio::time::advance(Duration::from_millis(missed_ms)).await;
             }
             tokio::time::sleep_until(target).await;
         });
-        life.frozen_until_ms = 0;
-        life.lived_ms = until_ms;
+
+        process.frozen_until_ms = 0;
+        process.lived_ms = until_ms;
     }
 
-    /// Ends the member's life at once. `death` decides which unsynced writes survive.
-    pub fn die(&mut self, death: Death) {
-        let Some(life) = self.life.take() else { return };
-        match death {
+    /// Crashes the member. `kind` decides which unsynced writes survive.
+    pub fn die(&mut self, kind: Death) {
+        let Some(process) = self.life.take() else { return };
+        match kind {
             Death::Killed => {
                 self.disk.cut_power(Loss::Nothing);
                 self.memory.cut_power(usize::MAX);
                 self.network.hang_up(self.index);
-                drop(life);
+                drop(process);
                 self.network.power(self.index, true);
             }
             Death::PowerCut { seed } => {
-                let mut dice = Dice::seeded(seed);
-                let loss = match dice.below(3) {
+                let mut rng = Dice::seeded(seed);
+                let loss = match rng.below(3) {
                     0 => Loss::Everything,
                     1 => Loss::Pages(seed),
                     _ => Loss::Sectors(seed),
                 };
+
                 self.disk.cut_power(loss);
-                self.memory.cut_power(dice.below(self.memory.unsynced() as u64 + 1) as usize);
+                self.memory.cut_power(rng.below(self.memory.unsynced() as u64 + 1) as usize);
                 self.network.power(self.index, false);
-                drop(life);
+                drop(process);
             }
         }
     }
 
-    /// Asks the member to stop normally. [`Member::ended`] tells when it has.
+    /// Starts a graceful shutdown. [`Member::ended`] returns its result.
     pub fn stop(&mut self) {
-        if let Some(stop) = self.life.as_mut().and_then(|life| life.stop.take()) {
+        if let Some(stop) = self.life.as_mut().and_then(|process| process.stop.take()) {
             // An error means that the member has already ended.
             let _ = stop.send(());
         }
     }
 
-    /// Returns how the member's life ended, if it ended by itself.
+    /// Returns the result of the member's process, if it has exited.
     pub fn ended(&self) -> Option<Result<(), String>> {
         self.life.as_ref()?.hall.lock().ended.clone()
     }
 
     pub fn serving(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| life.hall.lock().serving)
+        self.life.as_ref().is_some_and(|process| process.hall.lock().serving)
     }
 
     /// Returns true if the member was asked to stop.
     pub fn stopping(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| life.stop.is_none())
+        self.life.as_ref().is_some_and(|process| process.stop.is_none())
     }
 
     /// Returns the member's handles from the moment at which its node has started. It may not serve
@@ -266,14 +271,14 @@ impl Member {
 
     /// Runs a task on the member's runtime. It advances and ends with the member.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(life) = &self.life {
-            life.runtime.spawn(task);
+        if let Some(process) = &self.life {
+            process.runtime.spawn(task);
         }
     }
 
-    pub fn slow_disk(&self, most_ms: u64) {
-        if let Some(life) = &self.life {
-            life.disk_ms.store(most_ms, Ordering::Relaxed);
+    pub fn slow_disk(&self, max_ms: u64) {
+        if let Some(process) = &self.life {
+            process.disk_ms.store(max_ms, Ordering::Relaxed);
         }
     }
 }
@@ -281,14 +286,15 @@ impl Member {
 /// Creates a runtime whose time stands still between steps. Tokio chooses at random which of
 /// several waiters it wakes first. Its random number generator can be seeded only in builds with
 /// `--cfg tokio_unstable`, as `cargo sim` makes them.
-fn runtime(dice: &mut Dice) -> Runtime {
+fn runtime(rng: &mut Dice) -> Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
-    let seed = dice.number();
+
+    let seed = rng.number();
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     let _ = seed;
-    builder.build().expect("a runtime without drivers starts")
+    builder.build().expect("a runtime without I/O drivers always builds")
 }
 
 /// The member's clock, which follows the time of its runtime.
@@ -322,37 +328,51 @@ struct Living {
 
 impl Living {
     async fn run(self, stopped: oneshot::Receiver<()>) -> Result<(), String> {
-        let Living { index, charter, disk, memory, net, clock, hall, disk_ms, mut dice } = self;
-        let first_ticket = dice.number();
+        let Living {
+            index,
+            charter: config,
+            disk,
+            memory,
+            net,
+            clock,
+            hall: published,
+            disk_ms,
+            dice: mut rng,
+        } = self;
+        let first_ticket = rng.number();
         let wal =
             Wal::open(Arc::new(disk), Path::new("/wal"), log_options()).map_err(|error| error.to_string())?;
-        hall.lock().wal = Some(wal.clone());
-        tokio::spawn(turn_disk(wal.clone(), disk_ms, dice));
-        let store = Store::in_memory(&memory, StoreOptions::default());
-        let own = member_id(index);
-        let peers = Peers::new(charter.cluster, own, net.clone(), charter.election);
-        let node = Node::start(settings(index, &charter, first_ticket), clock, peers, wal, store);
-        let node = node.await.map_err(|error| error.to_string())?;
-        hall.lock().desk = Some(desk(&node));
+        published.lock().wal = Some(wal.clone());
+        tokio::spawn(turn_disk(wal.clone(), disk_ms, rng));
 
-        let door = net.listen(Network::address(index), PLAIN).await.map_err(|error| error.to_string())?;
+        let store = Store::in_memory(&memory, StoreOptions::default());
+        let local_id = member_id(index);
+        let peers = Peers::new(config.cluster, local_id, net.clone(), config.election);
+        let node = Node::start(settings(index, &config, first_ticket), clock, peers, wal, store);
+        let node = node.await.map_err(|error| error.to_string())?;
+        published.lock().desk = Some(desk(&node));
+
+        let listener = net.listen(Network::address(index), PLAIN).await.map_err(|error| error.to_string())?;
         let (close, closing) = oneshot::channel::<()>();
-        let serving = tokio::spawn(peers::serve(door, node.peer_services([]), node.peers.clone(), async {
-            // An error also means that the server must close: the sender was dropped.
-            let _ = closing.await;
-        }));
+        let serving =
+            tokio::spawn(peers::serve(listener, node.peer_services([]), node.peers.clone(), async {
+                // An error also means that the server must close: the sender was dropped.
+                let _ = closing.await;
+            }));
+
         let mut stopped = stopped;
         tokio::select! {
             biased;
             // An error also means that the member must stop: the sender was dropped.
             _ = &mut stopped => {}
-            ready = node.ready(own) => {
+            ready = node.ready(local_id) => {
                 ready.map_err(|error| error.to_string())?;
-                hall.lock().serving = true;
+                published.lock().serving = true;
                 let _ = stopped.await;
             }
         }
-        hall.lock().serving = false;
+
+        published.lock().serving = false;
         drop(close);
         serving.abort();
         node.stop().await;
@@ -375,14 +395,15 @@ fn desk(node: &Node) -> Desk {
 
 /// Processes the log's queue repeatedly, each time after a random delay that stands for the disk's
 /// latency. In a server, the log's own thread does this.
-async fn turn_disk(wal: Wal, most_ms: Arc<AtomicU64>, mut dice: Dice) {
+async fn turn_disk(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Dice) {
     loop {
-        let took_ms = match most_ms.load(Ordering::Relaxed) {
+        let latency_ms = match max_ms.load(Ordering::Relaxed) {
             HUNG => DISK_MS,
-            most_ms => dice.below(most_ms + 1),
+            max_ms => rng.below(max_ms + 1),
         };
-        tokio::time::sleep(Duration::from_millis(took_ms)).await;
-        if most_ms.load(Ordering::Relaxed) != HUNG {
+        tokio::time::sleep(Duration::from_millis(latency_ms)).await;
+
+        if max_ms.load(Ordering::Relaxed) != HUNG {
             wal.work();
         }
     }
@@ -399,14 +420,14 @@ fn log_options() -> WalOptions {
     }
 }
 
-fn settings(index: usize, charter: &Charter, first_ticket: u64) -> Settings {
+fn settings(index: usize, config: &Charter, first_ticket: u64) -> Settings {
     Settings {
         member: member_id(index),
         name: format!("m{}", index + 1),
         client_urls: vec![format!("http://10.0.0.{}:2379", index + 1)],
-        founders: charter.founders.clone(),
-        heartbeat: charter.heartbeat,
-        election: charter.election,
+        founders: config.founders.clone(),
+        heartbeat: config.heartbeat,
+        election: config.election,
         snapshot_entries: SNAPSHOT_ENTRIES,
         kept_entries: KEPT_ENTRIES,
         pre_vote: true,

@@ -111,17 +111,17 @@ struct Dial {
 const CALM: Link = Link { cut: false, delay_ms: (0, 2), block: None };
 
 impl Network {
-    pub fn new(hosts: usize, dice: Dice) -> Network {
-        let web = Web {
+    pub fn new(hosts: usize, rng: Dice) -> Network {
+        let state = Web {
             now_ms: 0,
-            dice,
+            dice: rng,
             hosts: (0..hosts).map(|_| Host::default()).collect(),
             links: vec![vec![CALM; hosts]; hosts],
             pipes: BTreeMap::new(),
             dials: BTreeMap::new(),
             next: 0,
         };
-        Network { web: Arc::new(Mutex::new(web)) }
+        Network { web: Arc::new(Mutex::new(state)) }
     }
 
     /// Returns the network as seen by one member.
@@ -137,23 +137,28 @@ impl Network {
     /// Advances the time and delivers everything that is due.
     pub fn tick(&self, now_ms: u64) {
         let wakers = {
-            let mut web = self.web.lock();
-            web.now_ms = now_ms;
+            let mut state = self.web.lock();
+            state.now_ms = now_ms;
             let mut wakers = Vec::new();
-            web.answer_dials(self, &mut wakers);
-            web.deliver(&mut wakers);
+            state.answer_dials(self, &mut wakers);
+            state.deliver(&mut wakers);
             wakers
         };
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     pub fn power(&self, member: usize, up: bool) {
-        let doorway = {
-            let mut web = self.web.lock();
-            web.hosts[member].up = up;
-            web.hosts[member].door.take()
+        let listener = {
+            let mut state = self.web.lock();
+            state.hosts[member].up = up;
+            state.hosts[member].door.take()
         };
-        drop(doorway);
+
+        // Dropped outside the lock, because dropping a socket takes it.
+        drop(listener);
     }
 
     /// Closes all connections of a member in the order in which they were opened, as the kernel
@@ -161,18 +166,20 @@ impl Network {
     /// that depends on the number of tasks in the whole process.
     pub fn hang_up(&self, member: usize) {
         let dials: Vec<Dial> = {
-            let mut web = self.web.lock();
-            let ids: Vec<u64> = web.pipes.keys().copied().collect();
+            let mut state = self.web.lock();
+            let ids: Vec<u64> = state.pipes.keys().copied().collect();
             for id in ids {
-                let Some(pipe) = web.pipes.get(&id) else { continue };
+                let Some(pipe) = state.pipes.get(&id) else { continue };
                 if pipe.from == member {
-                    web.end_writing(id);
+                    state.end_writing(id);
                 } else if pipe.to == member {
-                    web.end_reading(id);
+                    state.end_reading(id);
                 }
             }
-            web.dials.extract_if(.., |_, dial| dial.from == member).map(|(_, dial)| dial).collect()
+            state.dials.extract_if(.., |_, dial| dial.from == member).map(|(_, dial)| dial).collect()
         };
+
+        // Dropped outside the lock, because dropping a socket takes it.
         drop(dials);
     }
 
@@ -183,11 +190,11 @@ impl Network {
 
     /// Blocks or allows the connections that `from` opens, including those that exist.
     pub fn block(&self, from: usize, to: usize, block: Option<Block>) {
-        let mut web = self.web.lock();
-        web.links[from][to].block = block;
+        let mut state = self.web.lock();
+        state.links[from][to].block = block;
 
         let resets = block.is_some_and(|block| block != Block::Drop);
-        for (id, pipe) in &mut web.pipes {
+        for (id, pipe) in &mut state.pipes {
             if resets && (pipe.from, pipe.to) == (from, to) && *id < pipe.twin {
                 pipe.under_way.push_front((0, Parcel::Reset));
             }
@@ -200,14 +207,16 @@ impl Network {
 
     /// Repairs all links and resets their delays.
     pub fn calm(&self) {
-        self.web.lock().links.iter_mut().flatten().for_each(|link| *link = CALM);
+        for link in self.web.lock().links.iter_mut().flatten() {
+            *link = CALM;
+        }
     }
 
     /// Resets all connections between two members.
     pub fn reset(&self, one: usize, other: usize) {
-        let mut web = self.web.lock();
-        let now_ms = web.now_ms;
-        for pipe in web.pipes.values_mut() {
+        let mut state = self.web.lock();
+        let now_ms = state.now_ms;
+        for pipe in state.pipes.values_mut() {
             if (pipe.from, pipe.to) == (one, other) || (pipe.to, pipe.from) == (one, other) {
                 pipe.under_way.push_front((now_ms, Parcel::Reset));
             }
@@ -215,10 +224,10 @@ impl Network {
     }
 
     fn dial(&self, from: usize, to: usize) -> Dialling {
-        let mut web = self.web.lock();
-        let id = web.number();
-        let due_ms = web.due(from, to);
-        web.dials.insert(id, Dial { from, to, due_ms, outcome: None, waker: None });
+        let mut state = self.web.lock();
+        let id = state.number();
+        let due_ms = state.due(from, to);
+        state.dials.insert(id, Dial { from, to, due_ms, outcome: None, waker: None });
         Dialling { network: self.clone(), id }
     }
 }
@@ -230,21 +239,22 @@ impl Web {
     }
 
     fn due(&mut self, from: usize, to: usize) -> u64 {
-        let (least, most) = self.links[from][to].delay_ms;
-        self.now_ms + 1 + least + self.dice.below(most - least + 1)
+        let (min_ms, max_ms) = self.links[from][to].delay_ms;
+        self.now_ms + 1 + min_ms + self.dice.below(max_ms - min_ms + 1)
     }
 
     /// Completes connection attempts. Both directions of the link must be intact, and the host must
     /// be up.
     fn answer_dials(&mut self, network: &Network, wakers: &mut Vec<Waker>) {
-        let ready = |web: &Web, dial: &Dial| {
-            let whole = !web.links[dial.from][dial.to].cut
-                && !web.links[dial.to][dial.from].cut
-                && web.links[dial.from][dial.to].block != Some(Block::Drop);
-            dial.outcome.is_none() && dial.due_ms <= web.now_ms && whole && web.hosts[dial.to].up
+        let ready = |state: &Web, dial: &Dial| {
+            let intact = !state.links[dial.from][dial.to].cut
+                && !state.links[dial.to][dial.from].cut
+                && state.links[dial.from][dial.to].block != Some(Block::Drop);
+            dial.outcome.is_none() && dial.due_ms <= state.now_ms && intact && state.hosts[dial.to].up
         };
         let due: Vec<u64> =
             self.dials.iter().filter(|(_, dial)| ready(self, dial)).map(|(id, _)| *id).collect();
+
         for id in due {
             let from = self.dials[&id].from;
             let to = self.dials[&id].to;
@@ -253,56 +263,60 @@ impl Web {
                 Err(io::ErrorKind::NotFound.into())
             } else if block.is_none() && self.hosts[to].door.is_some() {
                 let (caller, callee) = self.connect(network, from, to);
-                if let Some(door) = &mut self.hosts[to].door {
-                    door.callers.push_back(callee);
-                    wakers.extend(door.waker.take());
+                if let Some(listener) = &mut self.hosts[to].door {
+                    listener.callers.push_back(callee);
+                    wakers.extend(listener.waker.take());
                 }
                 Ok(caller)
             } else {
                 Err(io::ErrorKind::ConnectionRefused.into())
             };
-            let dial = self.dials.get_mut(&id).expect("its id was just read");
+
+            let dial = self.dials.get_mut(&id).expect("the id was just read from the map");
             dial.outcome = Some(outcome);
             wakers.extend(dial.waker.take());
         }
     }
 
     fn connect(&mut self, network: &Network, from: usize, to: usize) -> (Socket, Socket) {
-        let there = self.number();
-        let back = self.number();
-        for (id, twin, from, to) in [(there, back, from, to), (back, there, to, from)] {
-            self.pipes.insert(id, Pipe::new(from, to, twin));
+        let forward = self.number();
+        let backward = self.number();
+        for (id, reverse, from, to) in [(forward, backward, from, to), (backward, forward, to, from)] {
+            self.pipes.insert(id, Pipe::new(from, to, reverse));
         }
+
         let socket = |reads, writes| Socket { network: network.clone(), reads, writes };
-        (socket(back, there), socket(there, back))
+        (socket(backward, forward), socket(forward, backward))
     }
 
     fn deliver(&mut self, wakers: &mut Vec<Waker>) {
         let mut resets = Vec::new();
-        let mut reset_twins = Vec::new();
+        let mut reverse_pipes = Vec::new();
         for (id, pipe) in &mut self.pipes {
             let link = self.links[pipe.from][pipe.to];
             let dropped = link.block == Some(Block::Drop) && *id < pipe.twin;
             if link.cut || dropped || !self.hosts[pipe.to].up {
                 continue;
             }
+
             while pipe.under_way.front().is_some_and(|(due_ms, _)| *due_ms <= self.now_ms) {
-                let Some((_, parcel)) = pipe.under_way.pop_front() else { break };
-                match parcel {
+                let Some((_, packet)) = pipe.under_way.pop_front() else { break };
+                match packet {
                     Parcel::Bytes(_) if pipe.reader_gone => resets.push(pipe.twin),
                     Parcel::Bytes(bytes) => pipe.arrived.push_back(bytes),
                     Parcel::End => pipe.ended = true,
                     Parcel::Reset => {
                         pipe.reset = true;
                         pipe.under_way.clear();
-                        reset_twins.push(pipe.twin);
+                        reverse_pipes.push(pipe.twin);
                     }
                 }
                 wakers.extend(pipe.reader.take());
             }
         }
-        for twin in reset_twins {
-            if let Some(pipe) = self.pipes.get_mut(&twin) {
+
+        for reverse in reverse_pipes {
+            if let Some(pipe) = self.pipes.get_mut(&reverse) {
                 pipe.reset = true;
                 wakers.extend(pipe.writer.take());
                 wakers.extend(pipe.reader.take());
@@ -311,16 +325,18 @@ impl Web {
         for pipe in resets {
             self.send(pipe, Parcel::Reset);
         }
+
         self.pipes.retain(|_, pipe| !(pipe.reader_gone && pipe.writer_gone));
     }
 
     /// Sends the end of the stream to the other side, unless that was done before or the host is
     /// down.
     fn end_writing(&mut self, pipe: u64) {
-        let speaks = |pipe: &Pipe| !pipe.writer_gone && self.hosts[pipe.from].up;
-        if self.pipes.get(&pipe).is_some_and(speaks) {
+        let can_send = |pipe: &Pipe| !pipe.writer_gone && self.hosts[pipe.from].up;
+        if self.pipes.get(&pipe).is_some_and(can_send) {
             self.send(pipe, Parcel::End);
         }
+
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
             pipe.writer_gone = true;
         }
@@ -333,22 +349,22 @@ impl Web {
         }
     }
 
-    fn send(&mut self, pipe: u64, parcel: Parcel) {
+    fn send(&mut self, pipe: u64, packet: Parcel) {
         let Some((from, to)) = self.pipes.get(&pipe).map(|pipe| (pipe.from, pipe.to)) else { return };
         let due_ms = self.due(from, to);
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
             let last_ms = pipe.under_way.back().map_or(0, |(due_ms, _)| *due_ms);
-            pipe.under_way.push_back((due_ms.max(last_ms), parcel));
+            pipe.under_way.push_back((due_ms.max(last_ms), packet));
         }
     }
 }
 
 impl Pipe {
-    fn new(from: usize, to: usize, twin: u64) -> Pipe {
+    fn new(from: usize, to: usize, reverse: u64) -> Pipe {
         Pipe {
             from,
             to,
-            twin,
+            twin: reverse,
             under_way: VecDeque::new(),
             arrived: VecDeque::new(),
             held: 0,
@@ -371,7 +387,7 @@ pub struct Station {
 
 impl fmt::Debug for Station {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Station({})", self.member)
+        write!(f, "Endpoint({})", self.member)
     }
 }
 
@@ -382,15 +398,16 @@ impl Net for Station {
         let Some(to) = to else {
             return Box::pin(async { Err(io::ErrorKind::NotFound.into()) });
         };
-        let dialling = self.network.dial(self.member, to);
-        Box::pin(async move { dialling.await.map(|socket| Box::new(socket) as Box<dyn PeerStream>) })
+
+        let pending = self.network.dial(self.member, to);
+        Box::pin(async move { pending.await.map(|socket| Box::new(socket) as Box<dyn PeerStream>) })
     }
 
     fn listen(&self, _: SocketAddr, _: Schemes) -> BoxFuture<'static, io::Result<Box<dyn PeerListener>>> {
-        let before = self.network.web.lock().hosts[self.member].door.replace(Doorway::default());
-        drop(before);
-        let door = SimulatedListener { network: self.network.clone(), member: self.member };
-        Box::pin(async move { Ok(Box::new(door) as Box<dyn PeerListener>) })
+        let previous = self.network.web.lock().hosts[self.member].door.replace(Doorway::default());
+        drop(previous);
+        let listener = SimulatedListener { network: self.network.clone(), member: self.member };
+        Box::pin(async move { Ok(Box::new(listener) as Box<dyn PeerListener>) })
     }
 }
 
@@ -403,13 +420,14 @@ impl Future for Dialling {
     type Output = io::Result<Socket>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut web = self.network.web.lock();
-        let Some(dial) = web.dials.get_mut(&self.id) else {
+        let mut state = self.network.web.lock();
+        let Some(dial) = state.dials.get_mut(&self.id) else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
+
         match dial.outcome.take() {
             Some(outcome) => {
-                web.dials.remove(&self.id);
+                state.dials.remove(&self.id);
                 Poll::Ready(outcome)
             }
             None => {
@@ -436,12 +454,12 @@ struct SimulatedListener {
 impl PeerListener for SimulatedListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn PeerStream>>> {
         Box::pin(std::future::poll_fn(|context| {
-            let mut web = self.network.web.lock();
-            let Some(door) = &mut web.hosts[self.member].door else { return Poll::Pending };
-            match door.callers.pop_front() {
+            let mut state = self.network.web.lock();
+            let Some(listener) = &mut state.hosts[self.member].door else { return Poll::Pending };
+            match listener.callers.pop_front() {
                 Some(socket) => Poll::Ready(Ok(Box::new(socket) as Box<dyn PeerStream>)),
                 None => {
-                    door.waker = Some(context.waker().clone());
+                    listener.waker = Some(context.waker().clone());
                     Poll::Pending
                 }
             }
@@ -451,8 +469,9 @@ impl PeerListener for SimulatedListener {
 
 impl Drop for SimulatedListener {
     fn drop(&mut self) {
-        let doorway = self.network.web.lock().hosts[self.member].door.take();
-        drop(doorway);
+        let listener = self.network.web.lock().hosts[self.member].door.take();
+        // Dropped outside the lock, because dropping a socket takes it.
+        drop(listener);
     }
 }
 

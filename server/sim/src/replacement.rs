@@ -1,5 +1,5 @@
-//! Tells leaders that have ended from leaders that live: a killed one is replaced at once, and no
-//! number of broken connections deposes one that runs.
+//! Tests leader failure detection: a killed leader is replaced immediately, and connection resets
+//! never depose a running one.
 
 use crate::trio::{MEMBERS, Seen, Trio};
 
@@ -8,18 +8,20 @@ const CALM_MS: u64 = 150;
 /// Time after which the cluster must have a new leader. The election timeout is a second.
 const REPLACED_MS: u64 = 5_000;
 
-/// Resets the connections between two members, again and again, in both directions.
+/// Resets the connections between two members, repeatedly, in both directions.
 ///
 /// # Errors
 /// A member did not begin to serve.
-pub fn live_among_resets(seed: u64, lasts_ms: u64) -> Result<Seen, String> {
+pub fn live_among_resets(seed: u64, duration_ms: u64) -> Result<Seen, String> {
     let mut trio = Trio::start(seed, (0, 2))?;
     trio.employ_all()?;
-    let mut lived_ms = 0;
-    while lived_ms < lasts_ms {
-        let calm_ms = 1 + trio.dice.below(CALM_MS);
-        trio.live(calm_ms);
-        lived_ms += calm_ms;
+
+    let mut elapsed_ms = 0;
+    while elapsed_ms < duration_ms {
+        let interval_ms = 1 + trio.dice.below(CALM_MS);
+        trio.live(interval_ms);
+        elapsed_ms += interval_ms;
+
         let one = trio.dice.below(MEMBERS as u64) as usize;
         let other = (one + 1 + trio.dice.below(MEMBERS as u64 - 1) as usize) % MEMBERS;
         trio.network.reset(one, other);
@@ -35,13 +37,15 @@ pub fn replace_killed_leader(seed: u64, round_trip_ms: u64) -> Result<u64, Strin
     let mut trio = Trio::start(seed, (round_trip_ms / 2, round_trip_ms / 2))?;
     trio.employ_all()?;
     trio.live(1_000);
+
     let leader = trio.one_that_leads(true)?;
     trio.kill(leader);
+
     for ms in 1..=REPLACED_MS {
         trio.live(1);
         if trio.one_that_leads(true).is_ok() {
             return Ok(ms);
         }
     }
-    Err(format!("no member leads {REPLACED_MS} ms after the leader was killed"))
+    Err(format!("no leader {REPLACED_MS} ms after the leader was killed"))
 }

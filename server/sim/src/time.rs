@@ -17,12 +17,12 @@ const UPTIME: Duration = Duration::from_secs(1_000_000);
 
 thread_local! {
     /// Simulated time since the start, on a simulation thread.
-    static WORLD: Cell<Option<Duration>> = const { Cell::new(None) };
+    static ELAPSED: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 /// Sets the time of this thread. From the first call on, it sees the simulated time.
-pub fn stand_at(world_ms: u64) {
-    WORLD.set(Some(Duration::from_millis(world_ms)));
+pub fn stand_at(elapsed_ms: u64) {
+    ELAPSED.set(Some(Duration::from_millis(elapsed_ms)));
 }
 
 /// Returns the simulated time on a simulation thread, and otherwise the same as the C library's
@@ -31,25 +31,26 @@ pub fn stand_at(world_ms: u64) {
 /// # Safety
 /// `time` must be valid for writes, as for the C library's function.
 #[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "takes a C function's place, and calls the kernel as that one does")]
+#[expect(unsafe_code, reason = "overrides a C function, and makes the same system call")]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
-    let shown = WORLD.get().and_then(|world| match clock {
-        libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(UNIX_EPOCH_OF_WORLD + world),
+    let simulated = ELAPSED.get().and_then(|elapsed| match clock {
+        libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(UNIX_EPOCH_OF_WORLD + elapsed),
         libc::CLOCK_MONOTONIC
         | libc::CLOCK_MONOTONIC_COARSE
         | libc::CLOCK_MONOTONIC_RAW
-        | libc::CLOCK_BOOTTIME => Some(UPTIME + world),
+        | libc::CLOCK_BOOTTIME => Some(UPTIME + elapsed),
         _ => None,
     });
-    match shown {
-        Some(shown) => {
-            let shown = libc::timespec {
-                tv_sec: shown.as_secs() as libc::time_t,
-                tv_nsec: shown.subsec_nanos() as libc::c_long,
+
+    match simulated {
+        Some(simulated) => {
+            let simulated = libc::timespec {
+                tv_sec: simulated.as_secs() as libc::time_t,
+                tv_nsec: simulated.subsec_nanos() as libc::c_long,
             };
             // SAFETY: the caller guarantees that `time` is valid for writes.
-            unsafe { time.write(shown) };
+            unsafe { time.write(simulated) };
             0
         }
         // SAFETY: the caller guarantees that `time` is valid for writes.
@@ -65,21 +66,23 @@ mod tests {
     use super::{UNIX_EPOCH_OF_WORLD, stand_at};
 
     #[test]
-    fn time_stands_still_on_a_simulations_thread_alone() {
+    fn clock_is_simulated_only_on_simulation_threads() {
         let before = Instant::now();
         thread::spawn(|| {
             stand_at(7);
-            let began = Instant::now();
-            assert!((0..10_000).all(|_| Instant::now() == began));
+            let started = Instant::now();
+            assert!((0..10_000).all(|_| Instant::now() == started));
             assert_eq!(
                 SystemTime::now().duration_since(UNIX_EPOCH).unwrap(),
                 UNIX_EPOCH_OF_WORLD + Duration::from_millis(7)
             );
+
             stand_at(1_007);
-            assert_eq!(began.elapsed(), Duration::from_secs(1));
+            assert_eq!(started.elapsed(), Duration::from_secs(1));
         })
         .join()
         .unwrap();
+
         while before.elapsed().is_zero() {
             thread::yield_now();
         }

@@ -48,24 +48,27 @@ pub struct Trio {
 }
 
 impl Trio {
-    /// Starts the members and waits until they serve. The first election does not count as seen.
+    /// Starts the members and waits until they serve. The first election is not recorded.
     ///
     /// # Errors
     /// A member did not begin to serve.
     pub fn start(seed: u64, delay_ms: (u64, u64)) -> Result<Trio, String> {
         simulation::begin(seed);
         time::stand_at(0);
-        let mut dice = Dice::seeded(seed);
-        let network = Network::new(MEMBERS, Dice::seeded(dice.number()));
+        let mut rng = Dice::seeded(seed);
+
+        let network = Network::new(MEMBERS, Dice::seeded(rng.number()));
         for from in 0..MEMBERS {
             for to in 0..MEMBERS {
                 network.delay(from, to, delay_ms);
             }
         }
-        let charter = Charter { heartbeat: HEARTBEAT, election: ELECTION, ..Charter::new(MEMBERS) };
+
+        let config = Charter { heartbeat: HEARTBEAT, election: ELECTION, ..Charter::new(MEMBERS) };
         let members =
-            (0..MEMBERS).map(|index| Member::new(index, charter.clone(), &network, 1_000_000)).collect();
-        let mut trio = Trio { now_ms: 0, dice, network, members, seen: Arc::default() };
+            (0..MEMBERS).map(|index| Member::new(index, config.clone(), &network, 1_000_000)).collect();
+        let mut trio = Trio { now_ms: 0, dice: rng, network, members, seen: Arc::default() };
+
         for index in 0..MEMBERS {
             trio.power_on(index);
         }
@@ -86,12 +89,15 @@ impl Trio {
         self.seen.lock().clone()
     }
 
-    /// Returns the index of a member that leads, or that does not.
-    pub fn one_that_leads(&self, leads: bool) -> Result<usize, String> {
-        let fits = |member: &Member| {
-            member.desk().is_some_and(|desk| desk.consensus.leadership().borrow().here == leads)
+    /// Returns the index of the leader if `is_leader` is set, and otherwise that of a follower.
+    pub fn one_that_leads(&self, is_leader: bool) -> Result<usize, String> {
+        let has_role = |member: &Member| {
+            member.desk().is_some_and(|handles| handles.consensus.leadership().borrow().here == is_leader)
         };
-        self.members.iter().position(fits).ok_or_else(|| format!("no member has leads = {leads}"))
+        self.members
+            .iter()
+            .position(has_role)
+            .ok_or_else(|| format!("no member with is_leader = {is_leader}"))
     }
 
     pub fn kill(&mut self, index: usize) {
@@ -113,10 +119,11 @@ impl Trio {
             self.now_ms += 1;
             time::stand_at(self.now_ms);
             self.network.tick(self.now_ms);
+
             for member in &mut self.members {
                 member.step(self.now_ms);
-                let Some(desk) = member.desk() else { continue };
-                let leadership = *desk.consensus.leadership().borrow();
+                let Some(handles) = member.desk() else { continue };
+                let leadership = *handles.consensus.leadership().borrow();
                 if leadership.leader.is_some() {
                     self.seen.lock().terms.insert(leadership.term);
                 }
@@ -125,15 +132,15 @@ impl Trio {
     }
 
     pub fn power_on(&mut self, index: usize) {
-        let dice = Dice::seeded(self.dice.number());
-        self.members[index].start(self.now_ms, dice);
+        let rng = Dice::seeded(self.dice.number());
+        self.members[index].start(self.now_ms, rng);
     }
 
     fn until_all_serve(&mut self) -> Result<(), String> {
-        let end_ms = self.now_ms + START_MS;
+        let deadline_ms = self.now_ms + START_MS;
         while !self.members.iter().all(Member::serving) {
-            if self.now_ms == end_ms {
-                return Err(format!("not all members serve after {START_MS} ms"));
+            if self.now_ms == deadline_ms {
+                return Err(format!("not all members are serving after {START_MS} ms"));
             }
             self.live(1);
         }
@@ -142,7 +149,7 @@ impl Trio {
 
     /// Starts a client for a member. It runs until that member ends.
     pub fn employ(&self, index: usize) -> Result<(), String> {
-        self.spawn(index, |desk| work(desk, index, self.seen.clone()))
+        self.spawn(index, |handles| work(handles, index, self.seen.clone()))
     }
 
     /// Runs a task with a member's handles, on its runtime.
@@ -154,55 +161,63 @@ impl Trio {
         T: Future<Output = ()> + Send + 'static,
     {
         let member = &self.members[index];
-        let desk = member.desk().ok_or("a member that serves has no desk")?;
-        member.spawn(task(desk));
+        let handles = member.desk().ok_or("the member is not running")?;
+        member.spawn(task(handles));
         Ok(())
     }
 
     /// Waits until a member other than `former` leads, and returns it.
     ///
     /// # Errors
-    /// None does in time.
+    /// No other member is elected in time.
     pub fn another_leads(&mut self, former: usize) -> Result<usize, String> {
-        let leads = |member: &&Member| {
-            let here = member.desk().is_some_and(|desk| desk.consensus.leadership().borrow().here);
-            here && member.index != former
+        let is_new_leader = |member: &&Member| {
+            let is_leader = member.desk().is_some_and(|handles| handles.consensus.leadership().borrow().here);
+            is_leader && member.index != former
         };
+
         for _ in 0..REPLACED_MS {
-            if let Some(leader) = self.members.iter().find(leads) {
+            if let Some(leader) = self.members.iter().find(is_new_leader) {
                 return Ok(leader.index);
             }
             self.live(1);
         }
-        Err(format!("no other member leads {REPLACED_MS} ms after the leader was cut off"))
+        Err(format!("no new leader {REPLACED_MS} ms after the leader was disconnected"))
     }
 }
 
 /// Writes a key, reads it back and keeps a lease alive, repeatedly.
-async fn work(desk: Desk, number: usize, seen: Arc<Mutex<Seen>>) {
-    let request = async |ask: Ask| {
-        let asked = format!("{ask:?}");
-        let began = Instant::now();
-        let told = errand::run(&desk, ask).await;
-        let mut seen = seen.lock();
-        seen.slowest = seen.slowest.max(began.elapsed());
-        match &told {
-            Told::Refused(why) | Told::Unknown(why) => seen.failed.push(format!("{asked}: {why}")),
-            Told::Renewed { ttl_s } if *ttl_s <= 0 => seen.failed.push(format!("{asked}: the lease is gone")),
-            _ => seen.answered += 1,
+async fn work(handles: Desk, number: usize, observations: Arc<Mutex<Seen>>) {
+    let send = async |request: Ask| {
+        let description = format!("{request:?}");
+        let started = Instant::now();
+        let reply = errand::run(&handles, request).await;
+
+        let mut observations = observations.lock();
+        observations.slowest = observations.slowest.max(started.elapsed());
+        match &reply {
+            Told::Refused(reason) | Told::Unknown(reason) => {
+                observations.failed.push(format!("{description}: {reason}"))
+            }
+            Told::Renewed { ttl_s } if *ttl_s <= 0 => {
+                observations.failed.push(format!("{description}: the lease expired"))
+            }
+            _ => observations.answered += 1,
         }
-        told
+        reply
     };
-    let Told::Granted { lease, .. } = request(Ask::Grant { ttl_s: TTL_S }).await else { return };
+
+    let Told::Granted { lease, .. } = send(Ask::Grant { ttl_s: TTL_S }).await else { return };
     let key = bytes::Bytes::from(format!("client {number}"));
     for round in 0_u64.. {
         let value = bytes::Bytes::copy_from_slice(&round.to_be_bytes());
-        request(Ask::Put { key: key.clone(), value: value.clone(), lease }).await;
-        let got = request(Ask::Get { key: key.clone(), serializable: false }).await;
-        if !matches!(&got, Told::Got { held: Some(held), .. } if held.value == value) {
-            seen.lock().failed.push(format!("a read after a write gave {got:?}"));
+        send(Ask::Put { key: key.clone(), value: value.clone(), lease }).await;
+        let read = send(Ask::Get { key: key.clone(), serializable: false }).await;
+        if !matches!(&read, Told::Got { held: Some(entry), .. } if entry.value == value) {
+            observations.lock().failed.push(format!("a read after a write returned {read:?}"));
         }
-        request(Ask::Renew { lease }).await;
+
+        send(Ask::Renew { lease }).await;
         tokio::time::sleep(PAUSE).await;
     }
 }

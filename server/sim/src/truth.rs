@@ -16,7 +16,7 @@ use crate::member::Desk;
 #[derive(Default)]
 pub struct Truth {
     revisions: BTreeMap<i64, Happened>,
-    /// Last revision examined, by member and life.
+    /// Last revision examined, by member and run.
     looked: BTreeMap<(usize, u64), i64>,
 }
 
@@ -41,19 +41,20 @@ pub type State = BTreeMap<Bytes, Held>;
 impl Truth {
     /// Adds what a member has applied since the last call. Returns an error if it differs from what
     /// other members applied.
-    pub fn look(&mut self, member: usize, life: u64, desk: &Desk, now: Moment) -> Result<(), String> {
+    pub fn look(&mut self, member: usize, run: u64, handles: &Desk, now: Moment) -> Result<(), String> {
         let (current, compacted) = {
-            let machine = desk.view.machine();
+            let machine = handles.view.machine();
             (machine.revision().0, machine.compacted().0)
         };
-        let looked = self.looked.entry((member, life)).or_insert(1);
-        if current <= *looked {
+        let checked = self.looked.entry((member, run)).or_insert(1);
+        if current <= *checked {
             return Ok(());
         }
-        let from = std::mem::replace(looked, current) + 1;
-        let found = read(desk, from, current)?;
+
+        let from = std::mem::replace(checked, current) + 1;
+        let by_revision = read(handles, from, current)?;
         for revision in from..=current {
-            let events = found.get(&revision).map_or(&[][..], Vec::as_slice);
+            let events = by_revision.get(&revision).map_or(&[][..], Vec::as_slice);
             if revision > compacted {
                 self.compare_whole(member, revision, events, now)?;
             } else {
@@ -63,17 +64,25 @@ impl Truth {
         Ok(())
     }
 
-    fn compare_whole(&mut self, member: usize, at: i64, events: &[Event], now: Moment) -> Result<(), String> {
+    fn compare_whole(
+        &mut self,
+        member: usize,
+        revision: i64,
+        events: &[Event],
+        now: Moment,
+    ) -> Result<(), String> {
         if events.is_empty() {
-            return Err(format!("member {} has no record of revision {at}", member + 1));
+            return Err(format!("member {} has no record of revision {revision}", member + 1));
         }
+
         let known =
-            self.revisions.entry(at).or_insert_with(|| Happened { seen: now, events: events.to_vec() });
+            self.revisions.entry(revision).or_insert_with(|| Happened { seen: now, events: events.to_vec() });
         if known.events == events {
             return Ok(());
         }
+
         Err(format!(
-            "revision {at} is {:?} on member {} and {:?} on another",
+            "revision {revision} is {:?} on member {} and {:?} on another",
             brief(events),
             member + 1,
             brief(&known.events)
@@ -81,12 +90,12 @@ impl Truth {
     }
 
     /// Checks that the records left of a compacted revision were part of it.
-    fn compare_rest(&self, member: usize, at: i64, events: &[Event]) -> Result<(), String> {
-        let known = self.revisions.get(&at).map_or(&[][..], |known| &known.events);
+    fn compare_rest(&self, member: usize, revision: i64, events: &[Event]) -> Result<(), String> {
+        let known = self.revisions.get(&revision).map_or(&[][..], |known| &known.events);
         match events.iter().find(|event| !known.contains(event)) {
             None => Ok(()),
             Some(event) => Err(format!(
-                "member {} has {:?} at the compacted revision {at}, where {:?} happened",
+                "member {} has {:?} at the compacted revision {revision}, which contained {:?}",
                 member + 1,
                 event.kv,
                 brief(known)
@@ -99,48 +108,52 @@ impl Truth {
     }
 
     pub fn revisions(&self) -> impl Iterator<Item = (i64, &Happened)> {
-        self.revisions.iter().map(|(at, happened)| (*at, happened))
+        self.revisions.iter().map(|(revision, commit)| (*revision, commit))
     }
 
     /// Returns the latest revision. An empty store is at revision 1.
     pub fn last(&self) -> i64 {
-        self.revisions.last_key_value().map_or(1, |(at, _)| *at)
+        self.revisions.last_key_value().map_or(1, |(revision, _)| *revision)
     }
 }
 
 impl Happened {
     pub fn apply(&self, state: &mut State) {
-        for Event { place, kv, .. } in &self.events {
-            if place.tombstone {
+        for Event { place: position, kv, .. } in &self.events {
+            if position.tombstone {
                 state.remove(&kv.key);
             } else {
-                let held = Held { at: place.main, value: kv.value.clone(), lease: kv.lease };
-                state.insert(kv.key.clone(), held);
+                let entry = Held { at: position.main, value: kv.value.clone(), lease: kv.lease };
+                state.insert(kv.key.clone(), entry);
             }
         }
     }
 }
 
-fn read(desk: &Desk, from: i64, upto: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
-    let mut found: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
-    let mut damaged = None;
+fn read(handles: &Desk, from: i64, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
+    let mut by_revision: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+    let mut decode_error = None;
     let from = Place::first_of(Revision(from));
-    let end = Place::first_of(Revision(upto + 1));
-    let scanned = desk.view.store().scan(from, end, &mut |place, record| {
+    let end = Place::first_of(Revision(last + 1));
+
+    let scanned = handles.view.store().scan(from, end, &mut |position, record| {
         match KeyValue::decode(record.clone()) {
-            Ok(kv) => found.entry(place.main).or_default().push(Event { place, record, kv }),
-            Err(error) => damaged = Some(format!("the record at {place:?} does not decode: {error}")),
+            Ok(kv) => {
+                by_revision.entry(position.main).or_default().push(Event { place: position, record, kv })
+            }
+            Err(error) => decode_error = Some(format!("cannot decode the record at {position:?}: {error}")),
         }
         ControlFlow::Continue(())
     });
+
     scanned.map_err(|fatal| fatal.0)?;
-    damaged.map_or(Ok(found), Err)
+    decode_error.map_or(Ok(by_revision), Err)
 }
 
 fn brief(events: &[Event]) -> Vec<String> {
-    let one = |event: &Event| {
-        let verb = if event.place.tombstone { "delete" } else { "put" };
-        format!("{verb} {:?} {:?}", event.kv.key, event.kv.value)
+    let describe_event = |event: &Event| {
+        let operation = if event.place.tombstone { "delete" } else { "put" };
+        format!("{operation} {:?} {:?}", event.kv.key, event.kv.value)
     };
-    events.iter().map(one).collect()
+    events.iter().map(describe_event).collect()
 }

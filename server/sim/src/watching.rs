@@ -15,9 +15,9 @@ use crate::member::{Desk, Member};
 /// A client that watches.
 pub struct Watching {
     prefix: &'static [u8],
-    /// Received events. A new stretch starts whenever the watcher could not resume without a gap.
+    /// Received events. A new segment starts whenever the watcher could not resume without a gap.
     pub stretches: Vec<Arc<Mutex<Stretch>>>,
-    /// Member that it watches, and the number of that member's life.
+    /// Member that it watches, and the number of that member's run.
     at: Option<(usize, u64)>,
     again_ms: u64,
     dice: Dice,
@@ -44,14 +44,21 @@ pub struct Stretch {
 impl Stretch {
     /// Returns the revision to resume from.
     fn next(&self) -> Option<i64> {
-        let heard = self.heard.last().map_or(0, |(place, ..)| place.main);
-        Some(self.from?.max(heard + 1))
+        let received = self.heard.last().map_or(0, |(position, ..)| position.main);
+        Some(self.from?.max(received + 1))
     }
 }
 
 impl Watching {
-    pub fn new(prefix: &'static [u8], dice: Dice, loses: bool) -> Watching {
-        Watching { prefix, stretches: vec![Arc::default()], at: None, again_ms: 0, dice, loses }
+    pub fn new(prefix: &'static [u8], rng: Dice, drops_event: bool) -> Watching {
+        Watching {
+            prefix,
+            stretches: vec![Arc::default()],
+            at: None,
+            again_ms: 0,
+            dice: rng,
+            loses: drops_event,
+        }
     }
 
     pub fn prefix(&self) -> &'static [u8] {
@@ -59,74 +66,79 @@ impl Watching {
     }
 
     fn last(&self) -> &Arc<Mutex<Stretch>> {
-        self.stretches.last().expect("there is one from the beginning")
+        self.stretches.last().expect("a watcher starts with one segment")
     }
 
     /// Returns the revision up to which it has received everything, as far as it can know.
     pub fn reached(&self) -> i64 {
-        let stretch = self.last().lock();
-        stretch.promised.max(stretch.heard.last().map_or(0, |(place, ..)| place.main))
+        let segment = self.last().lock();
+        segment.promised.max(segment.heard.last().map_or(0, |(position, ..)| position.main))
     }
 
     /// Makes sure that it watches a member that serves.
     pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
-        let alive = |(member, life): (usize, u64)| members[member].serving() && members[member].lives == life;
+        let alive = |(member, run): (usize, u64)| members[member].serving() && members[member].lives == run;
         let ended = self.last().lock().ended.take();
         if ended.is_none() && self.at.is_some_and(alive) {
             return;
         }
+
         self.at = None;
         if let Some(Some(compacted)) = ended {
-            let stretch = Stretch { from: Some(compacted), ..Stretch::default() };
-            self.stretches.push(Arc::new(Mutex::new(stretch)));
+            let segment = Stretch { from: Some(compacted), ..Stretch::default() };
+            self.stretches.push(Arc::new(Mutex::new(segment)));
         }
+
         let serving: Vec<&Member> = members.iter().filter(|member| member.serving()).collect();
         if serving.is_empty() || now_ms < self.again_ms {
             return;
         }
+
         self.again_ms = now_ms + 20 + self.dice.below(300);
         let member = serving[self.dice.below(serving.len() as u64) as usize];
-        let Some(desk) = member.desk() else { return };
+        let Some(handles) = member.desk() else { return };
         self.at = Some((member.index, member.lives));
-        let loses = self.loses && self.dice.below(4) == 0;
-        member.spawn(follow(desk, self.prefix, self.last().clone(), loses));
+        let drops_event = self.loses && self.dice.below(4) == 0;
+        member.spawn(follow(handles, self.prefix, self.last().clone(), drops_event));
     }
 }
 
-async fn follow(desk: Desk, prefix: &'static [u8], stretch: Arc<Mutex<Stretch>>, mut loses: bool) {
-    let stream = desk.watches.open(None);
-    let from = stretch.lock().next();
+async fn follow(handles: Desk, prefix: &'static [u8], segment: Arc<Mutex<Stretch>>, mut drops_event: bool) {
+    let stream = handles.watches.open(None);
+    let from = segment.lock().next();
     let interval = Interval::new(prefix, &prefix_end(prefix));
     let mut spec = WatchSpec::new(interval, Revision(from.unwrap_or(0)));
     spec.progress_notify = true;
     let Ok(created) = stream.create(&spec) else {
-        stretch.lock().ended = Some(None);
+        segment.lock().ended = Some(None);
         return;
     };
+
     {
-        let mut stretch = stretch.lock();
-        stretch.from.get_or_insert(created.revision.0 + 1);
+        let mut segment = segment.lock();
+        segment.from.get_or_insert(created.revision.0 + 1);
         // Headers of another member, or of a restarted one, may start lower.
-        stretch.header = 0;
+        segment.header = 0;
     }
+
     loop {
         let next = stream.next().await;
-        let mut stretch = stretch.lock();
+        let mut segment = segment.lock();
         match next {
             Ok(Next::Events(delivery)) => {
-                let skipped = usize::from(std::mem::take(&mut loses));
-                stretch.hear(&delivery, skipped);
+                let skipped = usize::from(std::mem::take(&mut drops_event));
+                segment.hear(&delivery, skipped);
             }
             Ok(Next::Progress { revision, .. }) => {
-                stretch.saw_header(revision.0);
-                stretch.promised = stretch.promised.max(revision.0);
+                segment.saw_header(revision.0);
+                segment.promised = segment.promised.max(revision.0);
             }
             Ok(Next::Canceled { compact_revision, .. }) => {
-                stretch.ended = Some((compact_revision.0 > 0).then_some(compact_revision.0));
+                segment.ended = Some((compact_revision.0 > 0).then_some(compact_revision.0));
                 return;
             }
             _ => {
-                stretch.ended = Some(None);
+                segment.ended = Some(None);
                 return;
             }
         }

@@ -3,7 +3,7 @@
 //! run can be repeated.
 //!
 //! ```text
-//!   start ─── all members serve ─── faults, clients at work ─── repair ─── clients at work ─── rest ─── final checks
+//!   start ─ all members serve ─ faults under load ─ repair ─ load ─ quiescence ─ final checks
 //! ```
 
 use std::fmt;
@@ -48,10 +48,10 @@ pub struct Plan {
 impl Plan {
     /// Returns the command that repeats the run.
     pub fn again(&self) -> String {
-        let Plan { seed, members, trouble_ms, .. } = self;
+        let Plan { seed, members, trouble_ms: faults_ms, .. } = self;
         format!(
             "cargo sim --seeds 1 --from {seed} --members {members} --trouble {} --tell",
-            trouble_ms / 1_000
+            faults_ms / 1_000
         )
     }
 }
@@ -126,42 +126,49 @@ struct World {
 
 impl World {
     fn new(plan: &Plan) -> World {
-        let mut dice = Dice::seeded(plan.seed);
-        let mut more = || Dice::seeded(dice.number());
-        let network = Network::new(plan.members, more());
-        let charter = Charter::new(plan.members);
-        let mut chance = more();
+        let mut rng = Dice::seeded(plan.seed);
+        let mut fork_rng = || Dice::seeded(rng.number());
+        let network = Network::new(plan.members, fork_rng());
+        let config = Charter::new(plan.members);
+
+        let mut clock_rng = fork_rng();
         let members: Vec<Member> = (0..plan.members)
             .map(|index| {
                 // Rates differ by at most 0.5 %, which the grace period of leases compensates for.
                 let rate_ppm = match (index, plan.planted) {
                     (0, Some(Planted::RacingClock)) => 1_600_000,
-                    _ => 995_000 + chance.below(10_001),
+                    _ => 995_000 + clock_rng.below(10_001),
                 };
-                let member = Member::new(index, charter.clone(), &network, rate_ppm);
+                let member = Member::new(index, config.clone(), &network, rate_ppm);
                 if plan.planted == Some(Planted::LyingDisks) {
                     member.disk.lie();
                 }
                 member
             })
             .collect();
-        let flaws = Flaws {
+
+        let bugs = Flaws {
             trusts: plan.planted == Some(Planted::LocalReads),
             proposes_anew: plan.planted == Some(Planted::ProposedAnew),
         };
-        let trades = std::iter::repeat_n(Trade::Worker, WORKERS)
+        let workloads = std::iter::repeat_n(Trade::Worker, WORKERS)
             .chain(std::iter::repeat_n(Trade::Holder(Holding::default()), HOLDERS))
             .chain([Trade::Compactor]);
-        let clients =
-            trades.enumerate().map(|(number, trade)| Client::new(number, trade, more(), flaws)).collect();
-        let loses = plan.planted == Some(Planted::LostEvent);
-        let watchers = [PLAIN, LEASED, PLAIN].map(|prefix| Watching::new(prefix, more(), loses)).into();
-        let faults = Faults::new(more());
+        let clients = workloads
+            .enumerate()
+            .map(|(number, workload)| Client::new(number, workload, fork_rng(), bugs))
+            .collect();
+
+        let drops_event = plan.planted == Some(Planted::LostEvent);
+        let watchers =
+            [PLAIN, LEASED, PLAIN].map(|prefix| Watching::new(prefix, fork_rng(), drops_event)).into();
+        let faults = Faults::new(fork_rng());
+
         World {
             plan: plan.clone(),
             now_ms: 0,
             sights: members.iter().map(|_| None).collect(),
-            dice,
+            dice: rng,
             network,
             members,
             clients,
@@ -176,59 +183,66 @@ impl World {
 
     fn run(mut self) -> Result<Lived, Broken> {
         for index in 0..self.members.len() {
-            let dice = Dice::seeded(self.dice.number());
-            self.members[index].start(0, dice);
+            let rng = Dice::seeded(self.dice.number());
+            self.members[index].start(0, rng);
         }
-        self.until("begins to serve", BEGIN_MS, false, World::all_serve)?;
-        let trouble_ends_ms = self.now_ms + self.plan.trouble_ms;
-        while self.now_ms < trouble_ends_ms {
-            let done = self.faults.tick(self.now_ms, &mut self.members, &self.network);
-            if let Some(fault) = done {
+        self.until("start serving", BEGIN_MS, false, World::all_serve)?;
+
+        let faults_end_ms = self.now_ms + self.plan.trouble_ms;
+        while self.now_ms < faults_end_ms {
+            let injected = self.faults.tick(self.now_ms, &mut self.members, &self.network);
+            if let Some(fault) = injected {
                 self.faults_done += 1;
                 self.say(&fault.to_string());
             }
             self.tick(true)?;
         }
-        self.say("all is mended");
+
+        self.say("all faults are repaired");
         self.faults.end(self.now_ms, &mut self.members, &self.network);
-        self.until("serves again", HEAL_MS, true, World::all_serve)?;
-        let after_ms = self.now_ms + AFTER_MS;
-        while self.now_ms < after_ms {
+        self.until("recover", HEAL_MS, true, World::all_serve)?;
+
+        let load_end_ms = self.now_ms + AFTER_MS;
+        while self.now_ms < load_end_ms {
             self.tick(true)?;
         }
-        self.say("clients rest");
-        self.until("comes to rest", REST_MS, false, World::at_rest)?;
+
+        self.say("clients stop");
+        self.until("become quiescent", REST_MS, false, World::at_rest)?;
         self.verdict()
     }
 
-    /// Continues until the condition holds. Returns an error if that takes longer than `ms`.
+    /// Continues until the condition holds. Returns an error if that takes longer than `timeout_ms`.
     fn until(
         &mut self,
-        what: &'static str,
-        ms: u64,
-        busy: bool,
-        so: impl Fn(&World) -> Result<(), String>,
+        goal: &'static str,
+        timeout_ms: u64,
+        with_load: bool,
+        condition: impl Fn(&World) -> Result<(), String>,
     ) -> Result<(), Broken> {
-        let end_ms = self.now_ms + ms;
+        let deadline_ms = self.now_ms + timeout_ms;
         loop {
             self.faults.restart(self.now_ms, &mut self.members);
-            match so(self) {
+            match condition(self) {
                 Ok(()) => return Ok(()),
-                Err(why) if self.now_ms >= end_ms => {
-                    return Err(self.broken("the cluster serves", format!("it never {what}: {why}")));
+                Err(reason) if self.now_ms >= deadline_ms => {
+                    return Err(
+                        self.broken("the cluster is available", format!("it did not {goal}: {reason}"))
+                    );
                 }
-                Err(_) => self.tick(busy)?,
+                Err(_) => self.tick(with_load)?,
             }
         }
     }
 
-    fn tick(&mut self, busy: bool) -> Result<(), Broken> {
+    fn tick(&mut self, with_load: bool) -> Result<(), Broken> {
         self.now_ms += 1;
         time::stand_at(self.now_ms);
         self.journal.tick(self.now_ms);
         self.network.tick(self.now_ms);
+
         for client in &mut self.clients {
-            client.tick(self.now_ms, &self.members, &self.journal, !busy);
+            client.tick(self.now_ms, &self.members, &self.journal, !with_load);
         }
         for watcher in &mut self.watchers {
             watcher.tick(self.now_ms, &self.members);
@@ -236,53 +250,58 @@ impl World {
         for member in &mut self.members {
             member.step(self.now_ms);
         }
+
         self.look()
     }
 
     /// Checks all members and invariants.
     fn look(&mut self) -> Result<(), Broken> {
-        for (member, sight) in self.members.iter().zip(&mut self.sights) {
-            Sight::refresh(sight, member);
+        for (member, probe) in self.members.iter().zip(&mut self.sights) {
+            Sight::refresh(probe, member);
         }
+
         for member in &self.members {
-            if let Some(Err(why)) = member.ended() {
-                let what = format!("member {} stopped by itself: {why}", member.index + 1);
-                return Err(self.broken("a member lives", what));
+            if let Some(Err(reason)) = member.ended() {
+                let message = format!("member {} exited: {reason}", member.index + 1);
+                return Err(self.broken("no member fails", message));
             }
         }
+
         let now = self.journal.moment();
-        for sight in self.sights.iter().flatten() {
-            let stopping = self.members[sight.member].stopping();
-            if let Some(why) = sight.desk.consensus.failure().filter(|_| !stopping) {
-                let what = format!("member {} failed: {why}", sight.member + 1);
-                return Err(self.broken("a member lives", what));
+        for probe in self.sights.iter().flatten() {
+            let stopping = self.members[probe.member].stopping();
+            if let Some(reason) = probe.desk.consensus.failure().filter(|_| !stopping) {
+                let message = format!("member {} failed: {reason}", probe.member + 1);
+                return Err(self.broken("no member fails", message));
             }
-            let looked = self.truth.look(sight.member, sight.life, &sight.desk, now);
-            if let Err(what) = looked {
-                return Err(self.broken("replicas agree", what));
+            let collected = self.truth.look(probe.member, probe.life, &probe.desk, now);
+            if let Err(message) = collected {
+                return Err(self.broken("replicas agree", message));
             }
         }
-        self.judge(now.ms, |invariant, scene| invariant.look(scene))
+
+        self.judge(now.ms, |invariant, context| invariant.look(context))
     }
 
     fn judge(
         &mut self,
         now_ms: u64,
-        judge: impl Fn(&mut dyn Invariant, &Scene<'_>) -> Result<(), String>,
+        check: impl Fn(&mut dyn Invariant, &Scene<'_>) -> Result<(), String>,
     ) -> Result<(), Broken> {
-        let scene = Scene {
+        let context = Scene {
             now_ms,
             sights: &self.sights,
             truth: &self.truth,
             journal: &self.journal,
             watchers: &self.watchers,
         };
+
         for invariant in &mut self.invariants {
-            let verdict = judge(&mut **invariant, &scene);
-            if let Err(what) = verdict {
+            let result = check(&mut **invariant, &context);
+            if let Err(message) = result {
                 let at_ms = self.now_ms;
                 let hash = self.journal.hash();
-                return Err(Broken { law: invariant.law(), what, at_ms, hash });
+                return Err(Broken { law: invariant.law(), what: message, at_ms, hash });
             }
         }
         Ok(())
@@ -291,84 +310,97 @@ impl World {
     fn all_serve(&self) -> Result<(), String> {
         for member in &self.members {
             if !member.serving() {
-                let state = member.desk().map(|desk| {
-                    let leadership = *desk.consensus.leadership().borrow();
-                    format!("{leadership:?}, {:?}", desk.consensus.progress())
+                let state = member.desk().map(|handles| {
+                    let leadership = *handles.consensus.leadership().borrow();
+                    format!("{leadership:?}, {:?}", handles.consensus.progress())
                 });
-                return Err(format!("member {} does not serve: {state:?}", member.index + 1));
+                return Err(format!("member {} is not serving: {state:?}", member.index + 1));
             }
         }
-        let answered = |client: usize| {
-            let last = |exchange: &&crate::journal::Exchange| exchange.client == client;
-            self.journal.read(0, |all| all.iter().rev().find(last).map(|exchange| exchange.told.clone()))
+
+        let last_reply = |client: usize| {
+            let is_from_client = |exchange: &&crate::journal::Exchange| exchange.client == client;
+            self.journal.read(0, |exchanges| {
+                exchanges.iter().rev().find(is_from_client).map(|exchange| exchange.told.clone())
+            })
         };
         for client in 0..self.clients.len() {
-            if let Some(Some((_, Told::Unknown(why)))) = answered(client) {
-                return Err(format!("client {client} was told {why}"));
+            if let Some(Some((_, Told::Unknown(reason)))) = last_reply(client) {
+                return Err(format!("the last request of client {client} failed: {reason}"));
             }
         }
         Ok(())
     }
 
     fn at_rest(&self) -> Result<(), String> {
-        if let Some(busy) = self.clients.iter().position(|client| !client.idle()) {
-            return Err(format!("client {busy} still waits"));
+        if let Some(client_index) = self.clients.iter().position(|client| !client.idle()) {
+            return Err(format!("client {client_index} is waiting for a response"));
         }
+
         let last = self.truth.last();
-        for sight in self.sights.iter().flatten() {
-            let machine = sight.desk.view.machine();
+        for probe in self.sights.iter().flatten() {
+            let machine = probe.desk.view.machine();
             if machine.revision().0 != last {
                 return Err(format!(
-                    "member {} is at {}, not at {last}",
-                    sight.member + 1,
+                    "member {} is at revision {}, expected {last}",
+                    probe.member + 1,
                     machine.revision()
                 ));
             }
             if !machine.leases().is_empty() {
-                return Err(format!("member {} has {} leases", sight.member + 1, machine.leases().len()));
+                return Err(format!("member {} has {} leases", probe.member + 1, machine.leases().len()));
             }
         }
+
         let applied: Vec<u64> = self.sights.iter().flatten().map(Sight::applied).collect();
         if applied.len() != self.members.len() || applied.iter().any(|index| *index != applied[0]) {
             return Err(format!("members applied up to {applied:?}"));
         }
-        let behind = self.watchers.iter().position(|watcher| watcher.reached() < last);
-        behind.map_or(Ok(()), |watcher| {
-            Err(format!("watcher {watcher} has heard up to {}, not {last}", self.watchers[watcher].reached()))
-        })
+
+        for (number, watcher) in self.watchers.iter().enumerate() {
+            let reached = watcher.reached();
+            if reached < last {
+                return Err(format!("watcher {number} is at revision {reached}, expected {last}"));
+            }
+        }
+        Ok(())
     }
 
     fn verdict(mut self) -> Result<Lived, Broken> {
-        self.judge(self.now_ms, |invariant, scene| invariant.conclude(scene))?;
+        self.judge(self.now_ms, |invariant, context| invariant.conclude(context))?;
+
         let leaders = self.invariants.iter().map(|invariant| invariant.leaders()).sum();
-        let left_alone = self.invariants.iter().map(|invariant| invariant.judged()).sum();
-        let answered = |told: &Told| !matches!(told, Told::Unknown(_) | Told::Refused(_));
-        let answered = self.journal.read(0, |all| {
-            all.iter()
-                .filter(|exchange| exchange.told.as_ref().is_some_and(|(_, told)| answered(told)))
+        let abandoned_leases = self.invariants.iter().map(|invariant| invariant.judged()).sum();
+        let is_success = |reply: &Told| !matches!(reply, Told::Unknown(_) | Told::Refused(_));
+        let succeeded = self.journal.read(0, |exchanges| {
+            exchanges
+                .iter()
+                .filter(|exchange| exchange.told.as_ref().is_some_and(|(_, reply)| is_success(reply)))
                 .count()
         });
-        self.journal.note(&format!("{:?}", self.truth.revisions().map(|(at, _)| at).collect::<Vec<_>>()));
+
+        self.journal
+            .note(&format!("{:?}", self.truth.revisions().map(|(revision, _)| revision).collect::<Vec<_>>()));
         Ok(Lived {
             hash: self.journal.hash(),
             faults: self.faults_done,
             exchanges: self.journal.len(),
-            answered,
+            answered: succeeded,
             revisions: self.truth.last(),
             leaders,
-            left_alone,
+            left_alone: abandoned_leases,
             ms: self.now_ms,
         })
     }
 
-    fn broken(&self, law: &'static str, what: String) -> Broken {
-        Broken { law, what, at_ms: self.now_ms, hash: self.journal.hash() }
+    fn broken(&self, invariant: &'static str, message: String) -> Broken {
+        Broken { law: invariant, what: message, at_ms: self.now_ms, hash: self.journal.hash() }
     }
 
-    fn say(&self, what: &str) {
-        self.journal.note(what);
-        if let Some(tell) = self.plan.tell {
-            tell(self.now_ms, what);
+    fn say(&self, event: &str) {
+        self.journal.note(event);
+        if let Some(on_event) = self.plan.tell {
+            on_event(self.now_ms, event);
         }
     }
 }

@@ -26,21 +26,23 @@ where
 }
 
 fn grant(trio: &mut Trio, member: usize, ttl_s: i64) -> LeaseId {
-    call(trio, member, |desk| async move { desk.leases.grant(None, 0, ttl_s).await.unwrap().0 }).unwrap()
+    call(trio, member, |handles| async move { handles.leases.grant(None, 0, ttl_s).await.unwrap().0 })
+        .unwrap()
 }
 
 fn renew(trio: &mut Trio, member: usize, lease: LeaseId) -> Option<i64> {
-    call(trio, member, |desk| async move { desk.leases.renew_patiently(&[lease]).await.unwrap()[0] })
+    call(trio, member, |handles| async move { handles.leases.renew_patiently(&[lease]).await.unwrap()[0] })
 }
 
 fn can_report(trio: &mut Trio, member: usize, session: LeaseId, known_revision: i64) -> bool {
-    let report = |desk: Desk| async move { desk.store.for_reports(&[session], known_revision).await.is_ok() };
+    let report =
+        |handles: Desk| async move { handles.store.for_reports(&[session], known_revision).await.is_ok() };
     call(trio, member, report) == Some(true)
 }
 
 fn write(trio: &mut Trio, member: usize, operation: Operation) -> tenured::node::Written {
     let command = Command { operation: Some(operation), ..Command::default() };
-    call(trio, member, |desk| async move { desk.writer.write(command).await.unwrap() }).unwrap()
+    call(trio, member, |handles| async move { handles.writer.write(command).await.unwrap() }).unwrap()
 }
 
 fn puts(keys: impl IntoIterator<Item = String>, lease: i64) -> Operation {
@@ -71,14 +73,15 @@ fn renewals_and_reports_continue_while_no_member_applies() {
 }
 
 #[test]
-fn leader_that_lags_respects_grants_and_revocations_that_a_follower_acknowledged() {
+fn lagging_leader_respects_unapplied_grants_and_revokes() {
     simulate(|trio, [leader, follower, _]| {
         let revoked = grant(trio, leader, 30);
         let view = trio.members[leader].desk().unwrap().view;
         let paused = view.try_pause().unwrap();
 
         let granted = grant(trio, follower, 30);
-        call(trio, follower, |desk| async move { desk.leases.revoke(None, revoked).await.unwrap() }).unwrap();
+        call(trio, follower, |handles| async move { handles.leases.revoke(None, revoked).await.unwrap() })
+            .unwrap();
         assert_eq!(renew(trio, follower, revoked), None);
         assert_eq!(renew(trio, follower, granted), None);
 
@@ -89,7 +92,7 @@ fn leader_that_lags_respects_grants_and_revocations_that_a_follower_acknowledged
 }
 
 #[test]
-fn report_of_a_lagging_member_misses_no_notice_and_no_known_revision() {
+fn lagging_member_returns_no_stale_session_report() {
     simulate(|trio, [leader, follower, _]| {
         let notified = grant(trio, leader, 30);
         let other = grant(trio, leader, 30);
@@ -108,7 +111,7 @@ fn report_of_a_lagging_member_misses_no_notice_and_no_known_revision() {
 }
 
 #[test]
-fn large_deletion_returns_its_previous_values_after_a_compaction() {
+fn large_delete_returns_prev_kvs_after_compaction() {
     simulate(|trio, [leader, follower, _]| {
         write(trio, follower, puts((0..3_000).map(|number| format!("a{number}")), 0));
         let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
@@ -118,7 +121,11 @@ fn large_deletion_returns_its_previous_values_after_a_compaction() {
 
         assert!(written.deferred.is_some());
         let read =
-            call(trio, follower, |desk| async move { desk.reader.complete(None, written).await.unwrap() });
+            call(
+                trio,
+                follower,
+                |handles| async move { handles.reader.complete(None, written).await.unwrap() },
+            );
         let Response::DeleteRange(response) = read.unwrap().response else { panic!("wrong response type") };
         assert_eq!((response.deleted, response.prev_kvs.len()), (3_000, 3_000));
     });

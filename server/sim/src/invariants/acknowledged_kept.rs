@@ -12,44 +12,59 @@ pub struct AcknowledgedKept;
 
 impl Invariant for AcknowledgedKept {
     fn law(&self) -> &'static str {
-        "what was acknowledged is kept"
+        "acknowledged writes are durable"
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        let mut put: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
-        for (at, happened) in scene.truth.revisions() {
-            for event in happened.events.iter().filter(|event| !event.place.tombstone) {
-                put.entry(event.kv.value.clone()).or_default().push(at);
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        let mut puts: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
+        for (revision, commit) in context.truth.revisions() {
+            for event in commit.events.iter().filter(|event| !event.place.tombstone) {
+                puts.entry(event.kv.value.clone()).or_default().push(revision);
             }
         }
-        scene.journal.read(0, |exchanges| {
-            exchanges.iter().try_for_each(|exchange| check(scene, &mut put, exchange))
+
+        // Each request removes its own put, so any that remain had no request.
+        context.journal.read(0, |exchanges| {
+            exchanges.iter().try_for_each(|exchange| check(context, &mut puts, exchange))
         })?;
-        match put.first_key_value() {
+
+        match puts.first_key_value() {
             None => Ok(()),
-            Some((value, at)) => Err(format!("{value:?} was put at {at:?}, and nobody asked for it")),
+            Some((value, revisions)) => {
+                Err(format!("{value:?} was put at revisions {revisions:?} without a request"))
+            }
         }
     }
 }
 
-fn check(scene: &Scene<'_>, put: &mut BTreeMap<Bytes, Vec<i64>>, exchange: &Exchange) -> Result<(), String> {
-    let told = exchange.told.as_ref().map(|(_, told)| told);
+fn check(
+    context: &Scene<'_>,
+    puts: &mut BTreeMap<Bytes, Vec<i64>>,
+    exchange: &Exchange,
+) -> Result<(), String> {
+    let reply = exchange.told.as_ref().map(|(_, reply)| reply);
     match &exchange.ask {
         Ask::Put { value, .. } | Ask::Swap { value, .. } => {
-            let happened = put.remove(value).unwrap_or_default();
-            let right = match told {
-                Some(Told::Put { at } | Told::Swapped { at, done: true, .. }) => happened == [*at],
-                Some(Told::Refused(_) | Told::Swapped { done: false, .. }) => happened.is_empty(),
-                _ => happened.len() <= 1,
+            let revisions = puts.remove(value).unwrap_or_default();
+            let consistent = match reply {
+                Some(Told::Put { at: revision } | Told::Swapped { at: revision, done: true, .. }) => {
+                    revisions == [*revision]
+                }
+                Some(Told::Refused(_) | Told::Swapped { done: false, .. }) => revisions.is_empty(),
+                _ => revisions.len() <= 1,
             };
-            if right { Ok(()) } else { Err(format!("{exchange}; it happened at {happened:?}")) }
+            if consistent {
+                Ok(())
+            } else {
+                Err(format!("{exchange}; but it was applied at revisions {revisions:?}"))
+            }
         }
         Ask::Delete { key } => {
-            let Some(Told::Deleted { at, count: 1 }) = told else { return Ok(()) };
-            let deleted = scene.truth.at(*at).is_some_and(|happened| {
-                happened.events.iter().any(|event| event.place.tombstone && event.kv.key == *key)
+            let Some(Told::Deleted { at: revision, count: 1 }) = reply else { return Ok(()) };
+            let deleted = context.truth.at(*revision).is_some_and(|commit| {
+                commit.events.iter().any(|event| event.place.tombstone && event.kv.key == *key)
             });
-            if deleted { Ok(()) } else { Err(format!("{exchange}; it did not happen")) }
+            if deleted { Ok(()) } else { Err(format!("{exchange}; but the key was not deleted")) }
         }
         _ => Ok(()),
     }

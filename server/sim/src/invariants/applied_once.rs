@@ -19,19 +19,20 @@ impl Invariant for AppliedOnce {
         "each proposal is applied at most once"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for at in self.looked + 1..=scene.truth.last() {
-            let events = scene.truth.at(at).map_or(&[][..], |happened| &happened.events);
+    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        for revision in self.looked + 1..=context.truth.last() {
+            let events = context.truth.at(revision).map_or(&[][..], |commit| &commit.events);
             for event in events.iter().filter(|event| !event.place.tombstone) {
-                if let Some(first) = self.put.insert(event.kv.value.clone(), at) {
+                if let Some(first) = self.put.insert(event.kv.value.clone(), revision) {
                     return Err(format!(
-                        "{:?} was put to {:?} at revision {first}, and again at {at}",
+                        "{:?} was put to {:?} at revision {first}, and again at {revision}",
                         event.kv.value, event.kv.key
                     ));
                 }
             }
         }
-        self.looked = scene.truth.last();
+
+        self.looked = context.truth.last();
         Ok(())
     }
 }

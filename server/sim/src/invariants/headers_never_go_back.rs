@@ -15,44 +15,49 @@ pub struct HeadersNeverGoBack {
 
 impl Invariant for HeadersNeverGoBack {
     fn law(&self) -> &'static str {
-        "revisions never go back"
+        "revisions never decrease"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for sight in scene.living().filter(|sight| sight.serving) {
-            let now = sight.desk.view.machine().revision().0;
-            let stood = self.stood.entry(sight.member).or_insert(now);
-            if now < *stood {
-                return Err(format!("member {} serves revision {now} after {stood}", sight.member + 1));
+    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        for probe in context.living().filter(|probe| probe.serving) {
+            let revision = probe.desk.view.machine().revision().0;
+            let highest = self.stood.entry(probe.member).or_insert(revision);
+            if revision < *highest {
+                return Err(format!(
+                    "member {} serves revision {revision} after {highest}",
+                    probe.member + 1
+                ));
             }
-            *stood = now;
+            *highest = revision;
         }
         Ok(())
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        let exchanges = scene.journal.exchanges();
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        let exchanges = context.journal.exchanges();
         let mut moments = Vec::new();
         for (number, exchange) in exchanges.iter().enumerate() {
             moments.push((exchange.asked, number, None));
-            if let Some((moment, told)) = &exchange.told {
-                moments.push((*moment, number, told.at()));
+            if let Some((moment, reply)) = &exchange.told {
+                moments.push((*moment, number, reply.at()));
             }
         }
         moments.sort_unstable_by_key(|(moment, ..)| *moment);
+
+        // A request's floor is the highest revision that its member had reported when it was sent.
         let mut floors = BTreeMap::new();
-        for (_, number, at) in moments {
+        for (_, number, revision) in moments {
             let exchange = &exchanges[number];
-            let told = self.told.entry(exchange.member).or_insert(0);
-            match at {
-                None => drop(floors.entry(number).or_insert(*told)),
-                Some(at) if at < floors[&number] => {
+            let reported = self.told.entry(exchange.member).or_insert(0);
+            match revision {
+                None => drop(floors.entry(number).or_insert(*reported)),
+                Some(revision) if revision < floors[&number] => {
                     return Err(format!(
-                        "{exchange}; somebody had been told {} there before",
+                        "{exchange}; but the member had already reported revision {}",
                         floors[&number]
                     ));
                 }
-                Some(at) => *told = at.max(*told),
+                Some(revision) => *reported = revision.max(*reported),
             }
         }
         Ok(())

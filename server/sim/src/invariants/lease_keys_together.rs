@@ -21,55 +21,62 @@ pub struct LeaseKeysTogether {
 
 impl Invariant for LeaseKeysTogether {
     fn law(&self) -> &'static str {
-        "a lease's keys go with it, together"
+        "the keys of a lease are deleted atomically"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        if scene.now_ms.is_multiple_of(OFTEN_MS) {
-            self.follow(scene)?;
-            scene.living().try_for_each(leases_are_there)?;
+    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        if context.now_ms.is_multiple_of(OFTEN_MS) {
+            self.follow(context)?;
+            context.living().try_for_each(leases_are_there)?;
         }
         Ok(())
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        self.follow(scene)
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        self.follow(context)
     }
 }
 
 impl LeaseKeysTogether {
-    fn follow(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        while let Some(happened) = scene.truth.at(self.looked.max(1) + 1) {
+    fn follow(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        while let Some(commit) = context.truth.at(self.looked.max(1) + 1) {
             self.looked = self.looked.max(1) + 1;
-            let gone: Vec<&Bytes> = happened
+            let deleted: Vec<&Bytes> = commit
                 .events
                 .iter()
                 .filter(|event| event.place.tombstone && event.kv.key.starts_with(LEASED))
                 .map(|event| &event.kv.key)
                 .collect();
-            let ended: Vec<i64> = gone.iter().filter_map(|key| Some(self.state.get(*key)?.lease)).collect();
-            let left = |(key, held): &(&Bytes, &Held)| ended.contains(&held.lease) && !gone.contains(key);
-            if let Some((key, held)) = self.state.iter().find(left) {
-                let at = self.looked;
+            let ended_leases: Vec<i64> =
+                deleted.iter().filter_map(|key| Some(self.state.get(*key)?.lease)).collect();
+
+            let survives = |(key, entry): &(&Bytes, &Held)| {
+                ended_leases.contains(&entry.lease) && !deleted.contains(key)
+            };
+            if let Some((key, entry)) = self.state.iter().find(survives) {
+                let revision = self.looked;
                 return Err(format!(
-                    "{key:?} of lease {:x} stayed when others of it went at {at}",
-                    held.lease
+                    "{key:?} of lease {:x} survived the deletion of its other keys at revision {revision}",
+                    entry.lease
                 ));
             }
-            happened.apply(&mut self.state);
+
+            commit.apply(&mut self.state);
         }
         Ok(())
     }
 }
 
-fn leases_are_there(sight: &Sight) -> Result<(), String> {
-    let machine = sight.desk.view.machine();
+fn leases_are_there(probe: &Sight) -> Result<(), String> {
+    let machine = probe.desk.view.machine();
     let keys = machine.leases().iter().flat_map(|(_, lease)| &lease.keys);
     let attached = keys.filter(|key| key.starts_with(LEASED)).count();
+
     let leased = Interval::new(LEASED, &prefix_end(LEASED));
-    let all = machine.index().range(&leased).filter(|(_, history)| history.live().is_some()).count();
-    if attached == all {
+    let total = machine.index().range(&leased).filter(|(_, history)| history.live().is_some()).count();
+
+    if attached == total {
         return Ok(());
     }
-    Err(format!("member {} has {all} keys of leases, of which its leases know {attached}", sight.member + 1))
+    Err(format!("member {} has {total} leased keys, but {attached} are attached to leases", probe.member + 1))
 }

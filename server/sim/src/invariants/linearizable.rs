@@ -16,13 +16,13 @@ pub struct Linearizable;
 
 impl Invariant for Linearizable {
     fn law(&self) -> &'static str {
-        "answers are linearizable"
+        "responses are linearizable"
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        let exchanges = scene.journal.exchanges();
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        let exchanges = context.journal.exchanges();
         in_time(&exchanges)?;
-        right(scene, &exchanges)
+        right(context, &exchanges)
     }
 }
 
@@ -35,37 +35,38 @@ fn counts(exchange: &Exchange) -> bool {
 fn in_time(exchanges: &[Exchange]) -> Result<(), String> {
     let mut moments = Vec::new();
     for (number, exchange) in exchanges.iter().enumerate().filter(|(_, exchange)| counts(exchange)) {
-        if let Some((moment, told)) = &exchange.told
-            && let Some(at) = told.at()
+        if let Some((moment, reply)) = &exchange.told
+            && let Some(revision) = reply.at()
         {
             moments.push((exchange.asked, number, None));
-            moments.push((*moment, number, Some(at)));
+            moments.push((*moment, number, Some(revision)));
         }
     }
     moments.sort_unstable_by_key(|(moment, ..)| *moment);
-    let mut known = 0;
+
+    // A request's floor is the highest revision that any client had received when it was sent.
+    let mut highest = 0;
     let mut floors = vec![0; exchanges.len()];
-    for (_, number, at) in moments {
-        let Some(at) = at else {
-            floors[number] = known;
+    for (_, number, revision) in moments {
+        let Some(revision) = revision else {
+            floors[number] = highest;
             continue;
         };
+
         let exchange = &exchanges[number];
         let floor = floors[number];
-        let least = if changed(exchange) { floor + 1 } else { floor };
-        if at < least {
-            return Err(format!(
-                "{exchange}; but somebody had been told of revision {floor} before it was asked"
-            ));
+        let min_revision = if changed(exchange) { floor + 1 } else { floor };
+        if revision < min_revision {
+            return Err(format!("{exchange}; but a client had received revision {floor} before it was sent"));
         }
-        known = known.max(at);
+        highest = highest.max(revision);
     }
     Ok(())
 }
 
 /// Returns true if the request created a revision.
 fn changed(exchange: &Exchange) -> bool {
-    match exchange.told.as_ref().map(|(_, told)| told) {
+    match exchange.told.as_ref().map(|(_, reply)| reply) {
         Some(Told::Put { .. } | Told::Swapped { done: true, .. }) => true,
         Some(Told::Deleted { count, .. }) => *count > 0,
         _ => false,
@@ -73,51 +74,53 @@ fn changed(exchange: &Exchange) -> bool {
 }
 
 /// Checks that each response matches the state at its revision.
-fn right(scene: &Scene<'_>, exchanges: &[Exchange]) -> Result<(), String> {
-    let mut answers: Vec<(i64, &Exchange, &Told)> = Vec::new();
+fn right(context: &Scene<'_>, exchanges: &[Exchange]) -> Result<(), String> {
+    let mut replies: Vec<(i64, &Exchange, &Told)> = Vec::new();
     for exchange in exchanges {
-        if let Some((_, told)) = &exchange.told
-            && let Some(at) = told.at()
+        if let Some((_, reply)) = &exchange.told
+            && let Some(revision) = reply.at()
         {
-            answers.push((at, exchange, told));
+            replies.push((revision, exchange, reply));
         }
     }
-    answers.sort_by_key(|(at, ..)| *at);
+    replies.sort_by_key(|(revision, ..)| *revision);
+
     let mut before = State::new();
     let mut state = State::new();
-    let mut stands = 1;
-    let mut revisions = scene.truth.revisions().peekable();
-    for (at, exchange, told) in answers {
-        while stands < at {
-            let Some((next, happened)) = revisions.next() else {
+    let mut state_revision = 1;
+    let mut revisions = context.truth.revisions().peekable();
+    for (revision, exchange, reply) in replies {
+        while state_revision < revision {
+            let Some((next, commit)) = revisions.next() else {
                 return Err(format!("{exchange}; there is no such revision"));
             };
             before.clone_from(&state);
-            happened.apply(&mut state);
-            stands = next;
+            commit.apply(&mut state);
+            state_revision = next;
         }
-        check(exchange, told, &before, &state)?;
+        check(exchange, reply, &before, &state)?;
     }
     Ok(())
 }
 
-fn check(exchange: &Exchange, told: &Told, before: &State, state: &State) -> Result<(), String> {
-    let holds = match (&exchange.ask, told) {
-        (Ask::Get { key, .. }, Told::Got { held, .. }) => state.get(key) == held.as_ref(),
-        (Ask::Swap { key, at, .. }, Told::Swapped { done: true, .. }) => {
-            before.get(key).map_or(0, |held| held.at) == *at
+fn check(exchange: &Exchange, reply: &Told, before: &State, state: &State) -> Result<(), String> {
+    let consistent = match (&exchange.ask, reply) {
+        (Ask::Get { key, .. }, Told::Got { held: entry, .. }) => state.get(key) == entry.as_ref(),
+        (Ask::Swap { key, at: revision, .. }, Told::Swapped { done: true, .. }) => {
+            before.get(key).map_or(0, |entry| entry.at) == *revision
         }
-        (Ask::Swap { key, at, .. }, Told::Swapped { done: false, held, .. }) => {
-            state.get(key) == held.as_ref() && state.get(key).map_or(0, |held| held.at) != *at
+        (Ask::Swap { key, at: revision, .. }, Told::Swapped { done: false, held: entry, .. }) => {
+            state.get(key) == entry.as_ref() && state.get(key).map_or(0, |entry| entry.at) != *revision
         }
         (Ask::Delete { key }, Told::Deleted { count: 0, .. }) => !state.contains_key(key),
         (Ask::Delete { key }, Told::Deleted { .. }) => before.contains_key(key) && !state.contains_key(key),
         _ => true,
     };
-    if holds {
+
+    if consistent {
         Ok(())
     } else {
-        Err(format!("{exchange}; at that revision there was {:?}", key_in(exchange, state)))
+        Err(format!("{exchange}; but the key was {:?} at that revision", key_in(exchange, state)))
     }
 }
 

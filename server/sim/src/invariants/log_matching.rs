@@ -14,7 +14,7 @@ const OFTEN_MS: u64 = 100;
 pub struct LogMatching {
     /// Applied entries, by index.
     applied: BTreeMap<u64, LogId>,
-    /// Last index examined, by member and life.
+    /// Last index examined, by member and run.
     looked: BTreeMap<(usize, u64), u64>,
 }
 
@@ -23,18 +23,21 @@ impl Invariant for LogMatching {
         "logs match"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for sight in scene.living() {
-            self.compare_applied(sight)?;
+    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        for probe in context.living() {
+            self.compare_applied(probe)?;
         }
-        if !scene.now_ms.is_multiple_of(OFTEN_MS) {
+
+        if !context.now_ms.is_multiple_of(OFTEN_MS) {
             return Ok(());
         }
-        let living: Vec<&Sight> = scene.living().collect();
-        for (at, one) in living.iter().enumerate() {
-            for other in &living[at + 1..] {
-                compare(&one.wal, &other.wal)
-                    .map_err(|what| format!("members {} and {}: {what}", one.member + 1, other.member + 1))?;
+
+        let running: Vec<&Sight> = context.living().collect();
+        for (index, one) in running.iter().enumerate() {
+            for other in &running[index + 1..] {
+                compare(&one.wal, &other.wal).map_err(|error| {
+                    format!("members {} and {}: {error}", one.member + 1, other.member + 1)
+                })?;
             }
         }
         Ok(())
@@ -42,16 +45,17 @@ impl Invariant for LogMatching {
 }
 
 impl LogMatching {
-    fn compare_applied(&mut self, sight: &Sight) -> Result<(), String> {
-        let upto = sight.applied();
-        let looked = self.looked.entry((sight.member, sight.life)).or_insert(0);
-        let from = std::mem::replace(looked, upto.max(*looked)) + 1;
-        for index in from..=upto {
+    fn compare_applied(&mut self, probe: &Sight) -> Result<(), String> {
+        let last = probe.applied();
+        let checked = self.looked.entry((probe.member, probe.life)).or_insert(0);
+        let from = std::mem::replace(checked, last.max(*checked)) + 1;
+
+        for index in from..=last {
             // Purged entries were compared when they were applied.
-            let Some(id) = sight.wal.id(index) else { continue };
+            let Some(id) = probe.wal.id(index) else { continue };
             let known = *self.applied.entry(index).or_insert(id);
             if known != id {
-                let member = sight.member + 1;
+                let member = probe.member + 1;
                 return Err(format!(
                     "entry {index} was applied as {known:?}, and as {id:?} by member {member}"
                 ));
@@ -62,19 +66,22 @@ impl LogMatching {
 }
 
 fn compare(one: &Wal, other: &Wal) -> Result<(), String> {
-    let span = |wal: &Wal| {
+    let bounds = |wal: &Wal| {
         let state = wal.state();
         (state.last_purged.map_or(0, |id| id.index), state.last.map_or(0, |id| id.index))
     };
-    let (one_first, one_last) = span(one);
-    let (other_first, other_last) = span(other);
-    let mut met = None;
+    let (one_first, one_last) = bounds(one);
+    let (other_first, other_last) = bounds(other);
+
+    let mut matched = None;
     for index in (one_first.max(other_first)..=one_last.min(other_last)).rev() {
         let (Some(id), Some(other_id)) = (one.id(index), other.id(index)) else { continue };
-        match (met, id == other_id) {
-            (None, true) => met = Some(index),
-            (Some(met), false) => {
-                return Err(format!("the same entry at {met}, but {id:?} and {other_id:?} before it"));
+        match (matched, id == other_id) {
+            (None, true) => matched = Some(index),
+            (Some(matched), false) => {
+                return Err(format!(
+                    "the logs match at index {matched}, but have {id:?} and {other_id:?} before it"
+                ));
             }
             (None, false) | (Some(_), true) => {}
         }

@@ -12,35 +12,40 @@ pub struct NoEarlyExpiry;
 
 /// Returns the time at which each lease's keys were deleted: when the first member applied the
 /// deletion.
-pub fn ends(truth: &Truth) -> BTreeMap<i64, crate::journal::Moment> {
+pub fn ends(history: &Truth) -> BTreeMap<i64, crate::journal::Moment> {
     let mut state = State::new();
     let mut ends = BTreeMap::new();
-    for (_, happened) in truth.revisions() {
-        for event in happened.events.iter().filter(|event| event.place.tombstone) {
-            if let Some(held) = state.get(&event.kv.key).filter(|held| held.lease != 0) {
-                ends.entry(held.lease).or_insert(happened.seen);
+
+    for (_, commit) in history.revisions() {
+        for event in commit.events.iter().filter(|event| event.place.tombstone) {
+            if let Some(entry) = state.get(&event.kv.key).filter(|entry| entry.lease != 0) {
+                ends.entry(entry.lease).or_insert(commit.seen);
             }
         }
-        happened.apply(&mut state);
+        commit.apply(&mut state);
     }
     ends
 }
 
 impl Invariant for NoEarlyExpiry {
     fn law(&self) -> &'static str {
-        "no lease ends early"
+        "no lease expires early"
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        let ends = ends(scene.truth);
-        scene.journal.read(0, |exchanges| {
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        let ends = ends(context.truth);
+        context.journal.read(0, |exchanges| {
             let revoked = |lease: i64| exchanges.iter().any(|exchange| exchange.ask == Ask::Revoke { lease });
+
             for exchange in exchanges {
                 let Some((lease, ttl_s)) = promised(exchange) else { continue };
                 let Some(end) = ends.get(&lease).filter(|end| **end > exchange.asked) else { continue };
                 let due_ms = exchange.asked.ms + ttl_s.unsigned_abs() * 1_000;
                 if end.ms < due_ms && !revoked(lease) {
-                    return Err(format!("{exchange}; but it ended at {} ms, before {due_ms} ms", end.ms));
+                    return Err(format!(
+                        "{exchange}; but the lease expired at {} ms, before {due_ms} ms",
+                        end.ms
+                    ));
                 }
             }
             Ok(())

@@ -24,50 +24,58 @@ pub struct NoLateEnd {
     unknowing_ms: Vec<u64>,
     /// Times at which a member was paused.
     paused_ms: Vec<u64>,
-    judged: usize,
+    checked_leases: usize,
 }
 
 impl Invariant for NoLateEnd {
     fn law(&self) -> &'static str {
-        "a lease left alone ends in time"
+        "abandoned leases expire on time"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for sight in scene.living() {
-            let leadership = *sight.desk.consensus.leadership().borrow();
-            let leads = (leadership.term, sight.member);
-            if leadership.here && !self.led.iter().any(|(_, other)| *other == leads) {
-                self.led.push((scene.now_ms, leads));
+    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        for probe in context.living() {
+            let leadership = *probe.desk.consensus.leadership().borrow();
+            let leader = (leadership.term, probe.member);
+            if leadership.here && !self.led.iter().any(|(_, other)| *other == leader) {
+                self.led.push((context.now_ms, leader));
             }
         }
-        let knowing = scene.living().filter(|sight| sight.desk.leases.record_status().complete).count();
-        if knowing < scene.sights.len() && self.unknowing_ms.last() != Some(&scene.now_ms) {
-            self.unknowing_ms.push(scene.now_ms);
+
+        let complete = context.living().filter(|probe| probe.desk.leases.record_status().complete).count();
+        if complete < context.sights.len() && self.unknowing_ms.last() != Some(&context.now_ms) {
+            self.unknowing_ms.push(context.now_ms);
         }
-        if scene.living().any(|sight| sight.paused) && self.paused_ms.last() != Some(&scene.now_ms) {
-            self.paused_ms.push(scene.now_ms);
+
+        if context.living().any(|probe| probe.paused) && self.paused_ms.last() != Some(&context.now_ms) {
+            self.paused_ms.push(context.now_ms);
         }
         Ok(())
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        let seen: Vec<u64> = scene.truth.revisions().map(|(_, happened)| happened.seen.ms).collect();
-        for (lease, end) in ends(scene.truth) {
-            let Some((used_ms, ttl_s)) = scene.journal.read(0, |all| last_use(all, lease)) else { continue };
-            let between = |ms: &u64| (used_ms..=end.ms).contains(ms);
-            if self.unknowing_ms.iter().any(between) {
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        let write_times_ms: Vec<u64> = context.truth.revisions().map(|(_, commit)| commit.seen.ms).collect();
+        for (lease, end) in ends(context.truth) {
+            let Some((used_ms, ttl_s)) = context.journal.read(0, |exchanges| last_use(exchanges, lease))
+            else {
+                continue;
+            };
+            let since_last_use = |ms: &u64| (used_ms..=end.ms).contains(ms);
+            if self.unknowing_ms.iter().any(since_last_use) {
                 continue;
             }
-            let paused_ms = self.paused_ms.iter().rfind(|ms| between(ms)).copied();
+
+            let paused_ms = self.paused_ms.iter().rfind(|ms| since_last_use(ms)).copied();
             let due_ms = paused_ms.unwrap_or(used_ms) + ttl_s.unsigned_abs() * 1_000;
-            let led_ms = self.led.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
-            self.judged += usize::from(led_ms > used_ms);
-            let latest_ms = due_ms.max(led_ms) + ELECTION.as_millis() as u64 + SLACK_MS;
-            let meanwhile = seen.iter().copied().filter(|seen| latest_ms < *seen && *seen < end.ms);
-            if let Some(began_ms) = at_work(meanwhile) {
+            let elected_ms = self.led.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
+            self.checked_leases += usize::from(elected_ms > used_ms);
+
+            // A late expiry is a violation only if the cluster was able to write in the meantime.
+            let latest_ms = due_ms.max(elected_ms) + ELECTION.as_millis() as u64 + SLACK_MS;
+            let later_writes = write_times_ms.iter().copied().filter(|ms| latest_ms < *ms && *ms < end.ms);
+            if let Some(start_ms) = at_work(later_writes) {
                 return Err(format!(
-                    "lease {lease:x} was due at {due_ms} ms; at {led_ms} ms the leader changed for the last time, from {began_ms} ms \
-                     on there were writes, but it ended at {} ms",
+                    "lease {lease:x} was due at {due_ms} ms, but expired at {} ms; the last election was \
+                     at {elected_ms} ms, and writes succeeded from {start_ms} ms on",
                     end.ms
                 ));
             }
@@ -76,21 +84,22 @@ impl Invariant for NoLateEnd {
     }
 
     fn judged(&self) -> usize {
-        self.judged
+        self.checked_leases
     }
 }
 
 /// Returns the start of the first period of writes that lasted long enough.
-fn at_work(seen: impl Iterator<Item = u64>) -> Option<u64> {
-    let mut began_ms = 0;
+fn at_work(write_times_ms: impl Iterator<Item = u64>) -> Option<u64> {
+    let mut start_ms = 0;
     let mut last_ms = 0;
-    for ms in seen {
+
+    for ms in write_times_ms {
         if ms > last_ms + PAUSE_MS {
-            began_ms = ms;
+            start_ms = ms;
         }
         last_ms = ms;
-        if last_ms - began_ms >= AT_WORK_MS {
-            return Some(began_ms);
+        if last_ms - start_ms >= AT_WORK_MS {
+            return Some(start_ms);
         }
     }
     None
@@ -103,16 +112,17 @@ fn last_use(exchanges: &[Exchange], lease: i64) -> Option<(u64, i64)> {
     for exchange in exchanges {
         match (&exchange.ask, exchange.told.as_ref()) {
             (Ask::Revoke { lease: revoked }, _) if *revoked == lease => return None,
-            (Ask::Renew { lease: renewed }, told) if *renewed == lease => match told {
+            (Ask::Renew { lease: renewed }, reply) if *renewed == lease => match reply {
                 None | Some((_, Told::Unknown(_))) => return None,
                 Some(_) => {}
             },
             _ => {}
         }
-        if let (Some((of, ttl_s)), Some((told, _))) = (promised(exchange), &exchange.told)
-            && of == lease
+
+        if let (Some((confirmed, ttl_s)), Some((received, _))) = (promised(exchange), &exchange.told)
+            && confirmed == lease
         {
-            last = last.max(Some((told.ms, ttl_s)));
+            last = last.max(Some((received.ms, ttl_s)));
         }
     }
     last

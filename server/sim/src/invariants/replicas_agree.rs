@@ -25,27 +25,29 @@ impl Invariant for ReplicasAgree {
         "replicas agree"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        if scene.now_ms.is_multiple_of(OFTEN_MS) { self.compare(scene) } else { Ok(()) }
+    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        if context.now_ms.is_multiple_of(OFTEN_MS) { self.compare(context) } else { Ok(()) }
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        self.compare(scene)
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        self.compare(context)
     }
 }
 
 impl ReplicasAgree {
-    fn compare(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for sight in scene.living() {
-            let index = sight.applied();
-            if index == 0 || self.looked.insert((sight.member, sight.life), index) == Some(index) {
+    fn compare(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        for probe in context.living() {
+            let index = probe.applied();
+            if index == 0 || self.looked.insert((probe.member, probe.life), index) == Some(index) {
                 continue;
             }
-            let state = state(sight)?;
-            let (known, whose) = self.states.entry(index).or_insert_with(|| (state.clone(), sight.member));
+
+            let state = state(probe)?;
+            let (known, first_member) =
+                self.states.entry(index).or_insert_with(|| (state.clone(), probe.member));
             if *known != state {
-                let one = *whose + 1;
-                let other = sight.member + 1;
+                let one = *first_member + 1;
+                let other = probe.member + 1;
                 return Err(format!(
                     "after entry {index} member {one} has {known}, member {other} has {state}"
                 ));
@@ -56,17 +58,21 @@ impl ReplicasAgree {
 }
 
 /// Returns a summary of a member's state: hashes of the readable history and of all other state.
-fn state(sight: &Sight) -> Result<String, String> {
-    let history = hash::history(sight.desk.view.clone(), Revision(0)).now_or_never();
-    let history = history.ok_or("a hash was not done in place")?.map_err(|error| format!("{error:?}"))?;
-    let mut small = Hash::default();
-    for (key, value) in sight.desk.view.store().meta(b"").map_err(|fatal| fatal.0)? {
+fn state(probe: &Sight) -> Result<String, String> {
+    let history = hash::history(probe.desk.view.clone(), Revision(0)).now_or_never();
+    let history = history
+        .ok_or("the history hash was not computed synchronously")?
+        .map_err(|error| format!("{error:?}"))?;
+
+    let mut metadata = Hash::default();
+    for (key, value) in probe.desk.view.store().meta(b"").map_err(|fatal| fatal.0)? {
         if *key != *b"applied" {
-            small.fold(&key);
-            small.fold(&value);
+            metadata.fold(&key);
+            metadata.fold(&value);
         }
     }
-    let at = history.at;
+
+    let revision = history.at;
     let compacted = history.compacted;
-    Ok(format!("history {:08x} to {at} from {compacted}, small state {:016x}", history.hash, small.0))
+    Ok(format!("history {:08x} to {revision} from {compacted}, metadata {:016x}", history.hash, metadata.0))
 }

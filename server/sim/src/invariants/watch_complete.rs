@@ -11,36 +11,40 @@ pub struct WatchComplete;
 
 impl Invariant for WatchComplete {
     fn law(&self) -> &'static str {
-        "watchers hear of everything, in order"
+        "watchers receive all events in order"
     }
 
-    fn conclude(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for (number, watcher) in scene.watchers.iter().enumerate() {
-            for stretch in &watcher.stretches {
-                check(scene, watcher, &stretch.lock()).map_err(|what| format!("watcher {number}: {what}"))?;
+    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+        for (number, watcher) in context.watchers.iter().enumerate() {
+            for segment in &watcher.stretches {
+                check(context, watcher, &segment.lock())
+                    .map_err(|error| format!("watcher {number}: {error}"))?;
             }
         }
         Ok(())
     }
 }
 
-fn check(scene: &Scene<'_>, watcher: &Watching, stretch: &Stretch) -> Result<(), String> {
-    if let Some((before, after)) = stretch.went_back {
-        return Err(format!("a header of {after} came after one of {before}"));
+fn check(context: &Scene<'_>, watcher: &Watching, segment: &Stretch) -> Result<(), String> {
+    if let Some((before, after)) = segment.went_back {
+        return Err(format!("the header revision decreased from {before} to {after}"));
     }
-    let Some(from) = stretch.from else { return Ok(()) };
-    let upto = stretch.heard.last().map_or(0, |(place, ..)| place.main).max(stretch.promised);
-    let happened = scene.truth.revisions().filter(|(at, _)| (from..=upto).contains(at));
+
+    let Some(from) = segment.from else { return Ok(()) };
+    let last = segment.heard.last().map_or(0, |(position, ..)| position.main).max(segment.promised);
+    let commits = context.truth.revisions().filter(|(revision, _)| (from..=last).contains(revision));
     let mut expected: Vec<(Place, Bytes, Bytes)> = Vec::new();
-    for (_, happened) in happened {
-        let concerning = happened.events.iter().filter(|event| event.kv.key.starts_with(watcher.prefix()));
-        expected.extend(concerning.map(|event| (event.place, event.kv.key.clone(), event.kv.value.clone())));
+    for (_, commit) in commits {
+        let matching = commit.events.iter().filter(|event| event.kv.key.starts_with(watcher.prefix()));
+        expected.extend(matching.map(|event| (event.place, event.kv.key.clone(), event.kv.value.clone())));
     }
-    if stretch.heard == expected {
+    if segment.heard == expected {
         return Ok(());
     }
-    let same = stretch.heard.iter().zip(&expected).take_while(|(heard, expected)| heard == expected).count();
-    let heard = stretch.heard.get(same);
-    let expected = expected.get(same);
-    Err(format!("from {from} to {upto}, after {same} events it heard {heard:?} where {expected:?} happened"))
+
+    let mismatch =
+        segment.heard.iter().zip(&expected).take_while(|(received, expected)| received == expected).count();
+    let received = segment.heard.get(mismatch);
+    let expected = expected.get(mismatch);
+    Err(format!("revisions {from} to {last}: event {mismatch} is {received:?}, expected {expected:?}"))
 }

@@ -15,8 +15,8 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut web = self.network.web.lock();
-        let Some(pipe) = web.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(())) };
+        let mut state = self.network.web.lock();
+        let Some(pipe) = state.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(())) };
         if pipe.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
@@ -27,6 +27,7 @@ impl AsyncRead for Socket {
             pipe.reader = Some(context.waker().clone());
             return Poll::Pending;
         };
+
         let count = first.len().min(buffer.remaining());
         buffer.put_slice(&first[..count]);
         first.advance(count);
@@ -34,8 +35,9 @@ impl AsyncRead for Socket {
             pipe.arrived.pop_front();
         }
         pipe.held -= count;
+
         let waker = pipe.writer.take();
-        drop(web);
+        drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -45,8 +47,8 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut web = self.network.web.lock();
-        let Some(pipe) = web.pipes.get_mut(&self.writes) else {
+        let mut state = self.network.web.lock();
+        let Some(pipe) = state.pipes.get_mut(&self.writes) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
         if pipe.reset {
@@ -56,9 +58,10 @@ impl AsyncWrite for Socket {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         let count = bytes.len().min(WINDOW - pipe.held);
         pipe.held += count;
-        web.send(self.writes, Parcel::Bytes(Bytes::copy_from_slice(&bytes[..count])));
+        state.send(self.writes, Parcel::Bytes(Bytes::copy_from_slice(&bytes[..count])));
         Poll::Ready(Ok(count))
     }
 
@@ -74,8 +77,8 @@ impl AsyncWrite for Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let mut web = self.network.web.lock();
-        web.end_writing(self.writes);
-        web.end_reading(self.reads);
+        let mut state = self.network.web.lock();
+        state.end_writing(self.writes);
+        state.end_reading(self.reads);
     }
 }

@@ -6,20 +6,24 @@ use std::time::Duration;
 use tenure_sim::{Seen, live_apart};
 
 /// Runs on a separate thread, because libraries keep state per thread.
-fn apart(seed: u64, round_trip_ms: u64, part_ms: u64) -> Seen {
-    let lived = thread::spawn(move || live_apart(seed, round_trip_ms, part_ms)).join().unwrap();
-    let lived = lived.unwrap_or_else(|why| panic!("{round_trip_ms} ms apart: {why}"));
-    eprintln!("{round_trip_ms} ms: {} answered, the slowest after {:?}", lived.answered, lived.slowest);
-    lived
+fn apart(seed: u64, round_trip_ms: u64, period_ms: u64) -> Seen {
+    let report = thread::spawn(move || live_apart(seed, round_trip_ms, period_ms)).join().unwrap();
+    let report = report.unwrap_or_else(|reason| panic!("RTT {round_trip_ms} ms: {reason}"));
+    eprintln!(
+        "RTT {round_trip_ms} ms: {} requests succeeded, max latency {:?}",
+        report.answered, report.slowest
+    );
+    report
 }
 
 #[test]
-fn members_that_are_far_apart_keep_their_leader() {
-    for (seed, round_trip_ms, part_ms) in [(1, 100, 40_000), (2, 200, 15_000)] {
-        let lived = apart(seed, round_trip_ms, part_ms);
-        assert_eq!(lived.terms.len(), 1, "{round_trip_ms} ms apart the lead changed: {:?}", lived.terms);
-        assert!(lived.failed.is_empty(), "{round_trip_ms} ms apart: {:#?}", lived.failed);
-        assert!(lived.answered > 200, "hardly anything was answered: {lived:?}");
-        assert!(lived.slowest < Duration::from_secs(2), "a request took {:?}", lived.slowest);
+fn leader_is_stable_under_high_latency() {
+    for (seed, round_trip_ms, period_ms) in [(1, 100, 40_000), (2, 200, 15_000)] {
+        let report = apart(seed, round_trip_ms, period_ms);
+
+        assert_eq!(report.terms.len(), 1, "RTT {round_trip_ms} ms: the leader changed: {:?}", report.terms);
+        assert!(report.failed.is_empty(), "RTT {round_trip_ms} ms: {:#?}", report.failed);
+        assert!(report.answered > 200, "too few requests succeeded: {report:?}");
+        assert!(report.slowest < Duration::from_secs(2), "a request took {:?}", report.slowest);
     }
 }

@@ -5,11 +5,11 @@ use std::thread;
 use tenure_sim::read_at_former_leaders;
 
 #[test]
-fn a_former_leader_returns_no_stale_read() {
+fn former_leader_returns_no_stale_read() {
     for seed in [4, 5] {
         // On a separate thread, because libraries keep state per thread.
         let reads = thread::spawn(move || read_at_former_leaders(seed, 20)).join().unwrap().unwrap();
         assert!(reads.stale.is_empty(), "seed {seed}: {:#?}", reads.stale);
-        assert!(reads.answered >= 15, "seed {seed}: only {} of 20 reads were answered", reads.answered);
+        assert!(reads.answered >= 15, "seed {seed}: only {} of 20 reads succeeded", reads.answered);
     }
 }

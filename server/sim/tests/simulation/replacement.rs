@@ -1,4 +1,4 @@
-//! Kills leaders, and resets connections of leaders that live, with the server's default flags.
+//! Kills leaders, and resets connections of running leaders, with the server's default flags.
 
 use std::env;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,18 +13,19 @@ fn alone<T: Send + 'static>(run: impl FnOnce() -> Result<T, String> + Send + 'st
 
 /// Runs 6 seeds, or as many as `TENURE_SEEDS` says.
 #[test]
-fn resets_of_the_network_depose_no_leader() {
+fn connection_resets_do_not_depose_leader() {
     let seeds = env::var("TENURE_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
     let next = AtomicU64::new(1);
     let run = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed <= seeds
         {
-            let seen = alone(move || live_among_resets(seed, 20_000));
-            assert_eq!(seen.terms.len(), 1, "seed {seed}: the leader changed: {:?}", seen.terms);
-            assert!(seen.answered > 200, "seed {seed}: hardly anything was answered: {seen:?}");
+            let report = alone(move || live_among_resets(seed, 20_000));
+            assert_eq!(report.terms.len(), 1, "seed {seed}: the leader changed: {:?}", report.terms);
+            assert!(report.answered > 200, "seed {seed}: too few requests succeeded: {report:?}");
         }
     };
+
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(run);
@@ -34,12 +35,11 @@ fn resets_of_the_network_depose_no_leader() {
 
 /// The election timeout is a second, and followers wait for at least 0.9 of it.
 #[test]
-fn a_killed_leader_is_replaced_before_the_election_timeout() {
-    for (seed, round_trip_ms, most_ms) in
-        [(1, 2, 300), (2, 2, 300), (3, 2, 300), (4, 100, 800), (5, 100, 800)]
+fn killed_leader_is_replaced_before_election_timeout() {
+    for (seed, round_trip_ms, max_ms) in [(1, 2, 300), (2, 2, 300), (3, 2, 300), (4, 100, 800), (5, 100, 800)]
     {
         let replaced_ms = alone(move || replace_killed_leader(seed, round_trip_ms));
-        eprintln!("seed {seed}, {round_trip_ms} ms apart: replaced after {replaced_ms} ms");
-        assert!(replaced_ms <= most_ms, "seed {seed}: it took {replaced_ms} ms");
+        eprintln!("seed {seed}, RTT {round_trip_ms} ms: replaced after {replaced_ms} ms");
+        assert!(replaced_ms <= max_ms, "seed {seed}: failover took {replaced_ms} ms");
     }
 }
