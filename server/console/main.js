@@ -122,7 +122,7 @@ function jump() {
 
 /** @returns {Child} */
 function content() {
-  const banner = trouble && h("p", { role: "alert", class: "banner" }, trouble, upToDate && ` Shown is the state of ${clock(upToDate)}.`);
+  const banner = trouble && h("p", { role: "alert", class: "banner" }, trouble, upToDate && ` Last updated at ${clock(upToDate)}.`);
   const waiting = !trouble && h("p", { class: "quiet" }, "Loading…");
   const view = isDenied ? denied() : isLoaded ? page.view() : waiting;
   return [banner, h("h1", {}, page.title), actions.outcome(), view, hint && h("footer", {}, hint)];
@@ -142,7 +142,7 @@ function denied() {
     location.hash = `#/${kind}/${encodeURIComponent(String(form.get("name")))}`;
   };
   return [
-    h("p", { class: "summary" }, `${cluster.user} may not see ${name || "everything here"}. `, h("a", { href: "#/access" }, `What ${cluster.user} may use`)),
+    h("p", { class: "summary" }, `${cluster.user} does not have permission to view ${name || "this page"}. `, h("a", { href: "#/access" }, `Permissions of ${cluster.user}`)),
     PAGES[kind]?.one &&
       h("form", { class: "login", onsubmit }, h("label", {}, "Name", h("input", { name: "name", required: true })), h("button", {}, "Open")),
   ];
@@ -217,14 +217,14 @@ async function follow(followed, end) {
     try {
       await prepare(attempt.signal);
       await Promise.race([followed.follow(attempt.signal), probe(attempt.signal)]);
-      throw new Failure("it is stopping", "away");
+      throw new Failure("the member is shutting down", "away");
     } catch (error) {
       if (end.aborted) return;
       const isAway = error instanceof Failure && error.kind === "away";
       isLoginNeeded = error instanceof Failure && error.kind === "login";
       isDenied = error instanceof Failure && error.kind === "denied";
       const text = error instanceof Error ? error.message : String(error);
-      trouble = isLoginNeeded || isDenied ? "" : isAway ? `${cluster.address} cannot answer (${text}); asking the next member.` : `${text}.`;
+      trouble = isLoginNeeded || isDenied ? "" : isAway ? `${cluster.address} is unavailable (${text}); trying the next member.` : `${text}.`;
       if (isAway) cluster.moveOn();
       else pause = PROBE_PAUSE;
       redraw();

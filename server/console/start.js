@@ -10,7 +10,7 @@ try {
   await import("./main.js");
 } catch (error) {
   const root = /** @type {HTMLElement} */ (document.getElementById("console"));
-  root.textContent = `The console could not be loaded: ${error instanceof Error ? error.message : error}. Trying again…`;
+  root.textContent = `Cannot load the console: ${error instanceof Error ? error.message : error}. Retrying…`;
   const answers = () => fetch("index.html").then(
     (response) => response.ok,
     () => false,

@@ -76,7 +76,7 @@ export class Cluster {
     const limit = AbortSignal.timeout(PATIENCE);
     const response = await this.#send(`${address}${path}`, [body], signal ? AbortSignal.any([signal, limit]) : limit);
     return response.json().catch(() => {
-      throw new Failure("the answer was cut off", "away");
+      throw new Failure("the response was truncated", "away");
     });
   }
 
@@ -146,7 +146,7 @@ export class Cluster {
     try {
       told = JSON.parse(text);
     } catch {
-      throw new Failure(text.trim() || `status ${response.status}`, response.status >= 500 ? "away" : "refused");
+      throw new Failure(text.trim() || `HTTP status ${response.status}`, response.status >= 500 ? "away" : "refused");
     }
     throw refusal(typeof told.error === "object" ? told.error : told);
   }
@@ -158,7 +158,7 @@ export class Cluster {
  */
 function away(error) {
   if (error instanceof DOMException && error.name === "AbortError") return error;
-  return new Failure("no answer", "away");
+  return new Failure("no response", "away");
 }
 
 /** Codes of gRPC. */
@@ -171,7 +171,7 @@ const UNAUTHENTICATED = 16;
  * @param {{code?: number, grpc_code?: number, message?: string}} error
  * @returns {Failure}
  */
-function refusal({ code, grpc_code, message = "refused without a reason" }) {
+function refusal({ code, grpc_code, message = "the request failed without an error message" }) {
   const number = grpc_code ?? code;
   if (number === UNAVAILABLE) return new Failure(message, "away");
   if (number === PERMISSION_DENIED) return new Failure(message, "denied");

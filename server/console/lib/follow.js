@@ -52,7 +52,7 @@ export async function reload(cluster, signal, ranges, load, every = 5_000) {
       isChanged = true;
       wake();
     }
-    throw new Failure("the member is stopping", "away");
+    throw new Failure("the member is shutting down", "away");
   };
   const following = ranges.length === 0 ? undefined : follow().catch((error) => {
     failure = error;

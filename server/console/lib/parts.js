@@ -134,7 +134,7 @@ export function asCommand(address, command, path, body = {}) {
     ["curl", `${address}${path}`, "-d", JSON.stringify(body)],
   ];
   const text = lines.map((words) => words.map(quoted).join(" ")).join("\n");
-  return h("details", { class: "command" }, h("summary", {}, "As command"), h("pre", { tabindex: 0 }, text));
+  return h("details", { class: "command" }, h("summary", {}, "Equivalent commands"), h("pre", { tabindex: 0 }, text));
 }
 
 /**

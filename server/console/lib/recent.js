@@ -97,9 +97,9 @@ function describe(kind, role, now, before, isDeleted) {
   if (kind === "registry") return instance(decodeURIComponent(role[1] ?? ""), now, before, isDeleted);
   if (isDeleted) return undefined;
   const leader = now.leader?.id;
-  if (role[1] === "now") return now.epoch !== before?.epoch ? { page: "elections", text: `is led by ${leader}` } : undefined;
-  if (now.end === "SESSION_EXPIRED") return { page: "elections", text: `lost its leader ${leader}` };
-  return now.end === "DEPOSED" ? { page: "elections", text: `had its leader ${leader} deposed${now.note ? `: ${now.note}` : ""}` } : undefined;
+  if (role[1] === "now") return now.epoch !== before?.epoch ? { page: "elections", text: `elected ${leader}` } : undefined;
+  if (now.end === "SESSION_EXPIRED") return { page: "elections", text: `lost leader ${leader}: its session expired` };
+  return now.end === "DEPOSED" ? { page: "elections", text: `deposed leader ${leader}${now.note ? `: ${now.note}` : ""}` } : undefined;
 }
 
 /**
@@ -111,10 +111,10 @@ function describe(kind, role, now, before, isDeleted) {
  */
 function instance(id, now, before, isDeleted) {
   const page = "services";
-  if (isDeleted) return { page, text: `lost its instance ${id}, which has left` };
-  if (!before) return { page, text: `has a new instance ${id}` };
-  if (now.lost && !before.lost) return { page, text: `has lost ${id}` };
-  if (now.drain && !before.drain) return { page, text: `drains ${id}` };
+  if (isDeleted) return { page, text: `deregistered instance ${id}` };
+  if (!before) return { page, text: `registered instance ${id}` };
+  if (now.lost && !before.lost) return { page, text: `lost instance ${id}` };
+  if (now.drain && !before.drain) return { page, text: `is draining instance ${id}` };
   if (now.health === before.health) return undefined;
-  return { page, text: `has ${id} ${word(now.health, "HEALTH_")}${now.note ? `: ${now.note}` : ""}` };
+  return { page, text: `marked instance ${id} as ${word(now.health, "HEALTH_")}${now.note ? `: ${now.note}` : ""}` };
 }

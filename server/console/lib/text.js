@@ -103,5 +103,5 @@ export function word(name, prefix = "") {
  * @returns {string}
  */
 export function successorWait(seconds) {
-  return Number(seconds) > 0 ? ` Successors wait until its work has stopped, for at most ${span(Number(seconds))}.` : "";
+  return Number(seconds) > 0 ? ` Successors wait up to ${span(Number(seconds))} for it to stop.` : "";
 }

@@ -52,8 +52,8 @@ export function access({ cluster, redraw, changed }) {
       const command = asCommand(cluster.address, ["user", "list"], "/v3/auth/user/list");
       if (users.size === 0) {
         return [
-          h("p", { class: "summary" }, "Whoever reaches this cluster may do everything. It has no users."),
-          h("p", {}, h("code", {}, "tenure auth enable --help"), " says how to ask for logins."),
+          h("p", { class: "summary" }, "Authentication is disabled and no users exist. Every client has full access."),
+          h("p", {}, h("code", {}, "tenure auth enable --help"), " explains how to enable authentication."),
           command,
         ];
       }
@@ -66,10 +66,10 @@ export function access({ cluster, redraw, changed }) {
         redraw();
       };
       return [
-        h("p", { class: "summary" }, isOn ? "This cluster asks for logins." : "There are users, but logins are off: whoever reaches this cluster may do everything."),
-        h("h2", {}, "Who may use a key?"),
+        h("p", { class: "summary" }, isOn ? "Authentication is enabled." : "Users exist, but authentication is disabled. Every client has full access."),
+        h("h2", {}, "Check access to a key"),
         h("label", {}, "Key", h("input", { type: "search", oninput, autocomplete: "off" })),
-        asked && h("p", { role: "status" }, ["READ", "WRITE"].map((kind) => `${allowed(users, roles, parsed(asked), kind)} may ${word(kind)} it. `)),
+        asked && h("p", { role: "status" }, ["READ", "WRITE"].map((kind) => `${allowed(users, roles, parsed(asked), kind)} can ${word(kind)} this key. `)),
         h("h2", {}, "Users"),
         table("Users", ["User", "Roles"], userRows),
         h("h2", {}, "Roles"),
@@ -93,14 +93,14 @@ function described({ permType = "READ", key, range_end }) {
   const from = shown(bytes(key));
   const to = bytes(range_end);
   const own = /^\/_tenure\/(lock|election|registry)\/([^/]*)(\/?)$/u.exec(text(bytes(key)) ?? "");
-  const verb = { READ: "read", WRITE: "write", READWRITE: "use" }[permType] ?? word(permType);
+  const verb = { READ: "read", WRITE: "write", READWRITE: "read and write" }[permType] ?? word(permType);
   if (own) {
     const kind = KINDS[/** @type {keyof typeof KINDS} */ (own[1])];
     const name = text(parsed(own[2] ?? ""));
     return `${verb} ${kind} ${name}${own[3] ? "" : "*"}`;
   }
   if (to.length === 0) return `${verb} ${from}`;
-  if (to.length === 1 && to[0] === 0) return `${verb} all keys from ${from || "the first"} on`;
+  if (to.length === 1 && to[0] === 0) return `${verb} all keys starting at ${from || "the first key"}`;
   return `${verb} ${from} to ${shown(to)}`;
 }
 
@@ -117,7 +117,7 @@ function allowed(users, roles, key, kind) {
   const permits = (/** @type {string} */ role) =>
     role === "root" || (roles.get(role) ?? []).some((one) => (one.permType ?? "READ").includes(kind) && covers(one, key));
   const names = [...users].filter(([, own]) => own.some(permits)).map(([name]) => name);
-  return names.length > 0 ? names.join(", ") : "Nobody";
+  return names.length > 0 ? names.join(", ") : "No user";
 }
 
 /**

@@ -46,19 +46,19 @@ export function elections({ cluster, redraw, changed }) {
           "tr",
           { key: election.name },
           h("th", { scope: "row" }, link("elections", election.name)),
-          h("td", {}, vacant ? state("bad", "nobody leads") : state("good", term.leader?.id ?? "?")),
+          h("td", {}, vacant ? state("bad", "no leader") : state("good", term.leader?.id ?? "?")),
           h("td", { class: "extra" }, vacant ? "–" : published(term)),
           h("td", { class: "number" }, term.epoch ?? "–"),
           h("td", { class: "number" }, election.candidates ?? 0),
         );
       });
-      const none = h("p", {}, "There is no election. ", h("code", {}, "tenure elect NAME -- COMMAND"), " stands for one.");
+      const none = h("p", {}, "No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign.");
       return [
         known.length > 0
           ? [excerpt.search("Find an election"), table("Elections", ["Election", "Leader", "+Value", "Epoch", "Waiting"], rows)]
           : none,
         excerpt.more(),
-        isCut && h("p", { class: "quiet" }, `These are the first ${known.length}. tenure ls elections shows all.`),
+        isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls elections" to list all.`),
         asCommand(cluster.address, ["ls", "elections"], "/v1/elections/list"),
       ];
     },
@@ -76,21 +76,21 @@ function published(term) {
 }
 
 const PAUSES = {
-  LOCK_DELAY: "The last leader was lost, and its delay is not over.",
+  LOCK_DELAY: "The previous leader was lost, and the lock delay has not elapsed.",
   REVOCATION: "The last term was revoked, and its leader has not confirmed that it stopped.",
-  SETTLE: "Better candidates are waited for.",
-  NO_CANDIDATE: "Nobody stands that can be elected.",
+  SETTLE: "Waiting for better candidates until the settle time elapses.",
+  NO_CANDIDATE: "No candidate is eligible.",
   NONE: "The next leader is being elected.",
 };
 
 /** How terms end, in words. */
 const ENDS = {
-  RUNNING: "leads",
+  RUNNING: "current",
   RESIGNED: "resigned",
-  TRANSFERRED: "handed over",
-  SESSION_EXPIRED: "was lost",
-  DEPOSED: "was deposed",
-  CLOSED: "ended",
+  TRANSFERRED: "transferred",
+  SESSION_EXPIRED: "session expired",
+  DEPOSED: "deposed",
+  CLOSED: "closed",
 };
 
 /**
@@ -141,14 +141,14 @@ export function election(context, name) {
           actions.button("leader", deposing(context, name, term)),
           actions.form("leader"),
         ],
-        handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} is asked to hand over to ${handover.to_candidate_id}.`),
-        h("h2", {}, "Candidates, in the order in which they would lead"),
-        candidates.length > 0 ? candidatesTable(context, name, told) : h("p", {}, "Nobody else stands."),
+        handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} was asked to transfer leadership to ${handover.to_candidate_id}.`),
+        h("h2", {}, "Candidates in order of succession"),
+        candidates.length > 0 ? candidatesTable(context, name, told) : h("p", {}, "No other candidates."),
         h("h2", {}, "Terms"),
         termsTable(terms),
         facts([
-          ["Delay after a loss", Number(policy.lock_delay_s ?? 0) > 0 ? span(Number(policy.lock_delay_s)) : undefined],
-          ["Waits for better candidates", Number(policy.settle_s ?? 0) > 0 ? span(Number(policy.settle_s)) : undefined],
+          ["Lock delay", Number(policy.lock_delay_s ?? 0) > 0 ? span(Number(policy.lock_delay_s)) : undefined],
+          ["Settle time", Number(policy.settle_s ?? 0) > 0 ? span(Number(policy.settle_s)) : undefined],
         ]),
         asCommand(cluster.address, ["show", name], "/v1/elections/leader", { name, detail: true }),
       ];
@@ -164,9 +164,9 @@ export function election(context, name) {
  * @returns {string}
  */
 export function leads(name, { term, vacant, pause = "NONE", candidates = [] }) {
-  const others = candidates.length === 0 ? "Nobody else stands." : `The next would be ${candidates[0].id}.`;
-  if (vacant || !term) return `Nobody leads ${name}. ${said(PAUSES, pause)}`;
-  return `${term.leader?.id ?? "?"} leads ${name}. ${others}`;
+  const others = candidates.length === 0 ? "No other candidates." : `The next candidate is ${candidates[0].id}.`;
+  if (vacant || !term) return `${name} has no leader. ${said(PAUSES, pause)}`;
+  return `${term.leader?.id ?? "?"} is the leader of ${name}. ${others}`;
 }
 
 /**
@@ -186,14 +186,14 @@ function candidatesTable(context, name, told) {
         h("th", { scope: "row" }, link("sessions", hex(candidate.session_id), candidate.id)),
         h("td", { class: "number" }, candidate.priority ?? 0),
         h("td", { class: "number" }, candidate.rank ?? 0),
-        h("td", { class: "extra" }, candidate.ineligible ? state("idle", "cannot be elected") : state("good", "ready")),
+        h("td", { class: "extra" }, candidate.ineligible ? state("idle", "ineligible") : state("good", "eligible")),
         h("td", { class: "extra" }, candidate.value),
         h("td", { class: "actions" }, !candidate.ineligible && context.actions.button(key, transferring(context, name, candidate, told))),
       ),
       context.actions.row(key, 7),
     ];
   });
-  return table("Candidates", ["Place", "Candidate", "Priority", "Rank", "+State", "+Value", "Actions"], rows);
+  return table("Candidates", ["Position", "Candidate", "Priority", "Rank", "+State", "+Value", "Actions"], rows);
 }
 
 /**
@@ -214,7 +214,7 @@ function termsTable(terms) {
       h("td", { class: "extra number" }, term.end_revision ?? "–"),
     );
   });
-  return table("Terms", ["Epoch", "Leader", "End", "+From revision", "+To revision"], rows);
+  return table("Terms", ["Epoch", "Leader", "Status", "+From revision", "+To revision"], rows);
 }
 
 /**
@@ -226,23 +226,23 @@ function termsTable(terms) {
 function deposing({ cluster }, name, term) {
   return {
     label: "Depose",
-    says: `${term.leader?.id} stops leading ${name} (epoch ${term.epoch}) without finishing its work. To let it finish, hand over to a candidate below.`,
+    says: `Removes ${term.leader?.id} as leader of ${name} (epoch ${term.epoch}) without letting it finish its work. For a graceful change, transfer leadership to a candidate below.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const note = [reason, cluster.user && `by ${cluster.user}`].filter(Boolean).join(", ");
       const { outcome, max_wait_s } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
-      return outcome === "DEPOSED" ? `${term.leader?.id} was deposed.${successorWait(max_wait_s)}` : `Epoch ${term.epoch} had ended already. Nothing was done.`;
+      return outcome === "DEPOSED" ? `${term.leader?.id} was deposed.${successorWait(max_wait_s)}` : `Epoch ${term.epoch} has already ended. No changes were made.`;
     },
   };
 }
 
 const ABORTS = {
-  DEADLINE: "The leader did not hand over in time, and stays.",
-  TARGET_GONE: "The candidate does not stand any more, or cannot be elected.",
-  SUPERSEDED: "Somebody else came to lead meanwhile.",
-  BUSY: "Another hand-over is under way.",
-  NO_LEADER: "Nobody leads.",
-  NONE: "It was given up.",
+  DEADLINE: "The transfer timed out. The leader is unchanged.",
+  TARGET_GONE: "The candidate has withdrawn or is ineligible.",
+  SUPERSEDED: "Another candidate was elected during the transfer.",
+  BUSY: "Another transfer is in progress.",
+  NO_LEADER: "The election has no leader.",
+  NONE: "The transfer was aborted.",
 };
 
 /**
@@ -255,8 +255,8 @@ const ABORTS = {
 function transferring({ cluster }, name, candidate, { term, vacant }) {
   const leader = vacant ? "The leader" : term?.leader?.id;
   return {
-    label: "Hand over to it",
-    says: `${leader} is asked to finish its work within 30 s. Then ${candidate.id} leads ${name}, with nobody in between. If it does not finish, it stays.`,
+    label: "Transfer leadership",
+    says: `${leader} has 30 s to finish its work. Leadership of ${name} then passes directly to ${candidate.id}. On timeout, the leader is unchanged.`,
     run: async () => {
       const request = {
         name,
@@ -266,7 +266,7 @@ function transferring({ cluster }, name, candidate, { term, vacant }) {
         requested_by: cluster.user || "console",
       };
       for await (const event of cluster.stream("/v1/elections/transfer", [request], AbortSignal.timeout(60_000))) {
-        if (event.phase === "COMMITTED" || event.phase === "FORCED") return `${candidate.id} leads ${name}.`;
+        if (event.phase === "COMMITTED" || event.phase === "FORCED") return `${candidate.id} is the leader of ${name}.`;
         if (event.phase === "ABORTED") return said(ABORTS, event.reason ?? "NONE");
       }
       return "";

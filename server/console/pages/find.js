@@ -41,7 +41,7 @@ export function find({ cluster, changed }, name) {
       await new Promise((resolve) => signal.addEventListener("abort", resolve));
     },
     view() {
-      if (found.length === 0) return h("p", {}, `There is no lock, election, service or key ${name}. Free locks are not listed.`);
+      if (found.length === 0) return h("p", {}, `No lock, election, service or key is named ${name}. Free locks are not listed.`);
       return h("ul", {}, found.map(([page, kind, place]) => h("li", {}, link(page, place, `${name} is ${kind}`))));
     },
   };

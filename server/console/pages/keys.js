@@ -111,7 +111,7 @@ export function keys(context, name) {
           const revision = String(BigInt(earlier.at(-1)?.revision ?? record.mod_revision) - 1n);
           const { kvs = [] } = await cluster.call("/v3/kv/range", { key: encode(key), revision });
           if (kvs[0]) earlier = [...earlier, { revision: kvs[0].mod_revision, value: bytes(kvs[0].value) }];
-          else end = "Before that, the key did not exist.";
+          else end = "The key did not exist before this version.";
         } catch (error) {
           if (!(error instanceof Failure)) throw error;
           end = error.message.includes("compacted") ? "Earlier versions have been compacted." : error.message;
@@ -121,10 +121,10 @@ export function keys(context, name) {
       const isOwn = name.startsWith(OWN);
       return [
         path(name),
-        record ? [keyView(context, key, record, { author, decoded: isOwn ? decoded : undefined }), versions(record, earlier), end ? h("p", {}, end) : h("button", { type: "button", onclick: older }, "Show an earlier version")] : !isFolder && h("p", { class: "summary" }, "There is no such key."),
+        record ? [keyView(context, key, record, { author, decoded: isOwn ? decoded : undefined }), versions(record, earlier), end ? h("p", {}, end) : h("button", { type: "button", onclick: older }, "Show an earlier version")] : !isFolder && h("p", { class: "summary" }, "Key not found."),
         isFolder && [
           !isOwn && [actions.button("new", creating(context, name)), actions.form("new")],
-          entries.length > 0 ? table("Keys", ["Key", "Keys below it"], entries.map((entry) => row(name, entry))) : !record && h("p", {}, "There is no key here."),
+          entries.length > 0 ? table("Keys", ["Key", "Nested keys"], entries.map((entry) => row(name, entry))) : !record && h("p", {}, "No keys with this prefix."),
           isCut && h("button", { type: "button", onclick: more }, `Showing ${entries.length}. Show more`),
         ],
         asCommand(cluster.address, ["get", legible(key), ...(isFolder ? ["--prefix"] : [])], "/v3/kv/range", range),
@@ -174,14 +174,14 @@ function keyView(context, key, record, { author, decoded }) {
   const isOwn = shown(key).startsWith(OWN);
   return [
     facts([
-      ["Changed at revision", record.mod_revision],
-      ["Changed by", author],
+      ["Modified at revision", record.mod_revision],
+      ["Modified by", author],
       ["Created at revision", record.create_revision],
       ["Version", record.version],
       ["Lease", record.lease && link("sessions", hex(record.lease))],
       ["Size", size(value.length)],
     ]),
-    decoded?.type ? [h("p", {}, `A value of the type ${decoded.type}. Only the server's own services write it.`), content(JSON.stringify(decoded.value, null, 2))] : content(readable(value)),
+    decoded?.type ? [h("p", {}, `Internal value of type ${decoded.type}. Only the server can write it.`), content(JSON.stringify(decoded.value, null, 2))] : content(readable(value)),
     !isOwn && [
       written !== undefined && isEditable(written) && actions.button("key", editing(context, key, record, written)),
       actions.button("key", deleting(context, key, record)),
@@ -261,7 +261,7 @@ function isEditable(value) {
 async function change({ cluster }, key, revision, change) {
   const compare = [{ key: encode(key), target: "MOD", mod_revision: revision }];
   const { succeeded } = await cluster.call("/v3/kv/txn", { compare, success: [change] });
-  return succeeded ? `${legible(key)} was changed.` : `${legible(key)} has changed since you looked. Nothing was done; look again.`;
+  return succeeded ? `${legible(key)} was changed.` : `${legible(key)} was modified concurrently. No changes were made; review it and retry.`;
 }
 
 /**
@@ -275,7 +275,7 @@ function editing(context, key, record, written) {
   const ends = written.includes("\r\n") ? "\r\n" : "\n";
   return {
     label: "Edit",
-    says: "The key gets this value, unless somebody changes it first. Its lease stays.",
+    says: "Writes this value unless the key is modified concurrently. The key keeps its lease.",
     fields: [{ name: "value", label: "Value", value: written, lines: true, optional: true }],
     run: ({ value = "" }) => {
       const bytes = encode(value.replace(/\r?\n/gu, ends));
@@ -293,7 +293,7 @@ function editing(context, key, record, written) {
 function deleting(context, key, record) {
   return {
     label: "Delete",
-    says: `${legible(key)} is deleted, unless somebody changes it first. Its value stays readable until history is compacted.`,
+    says: `Deletes ${legible(key)} unless it is modified concurrently. Its value stays readable until history is compacted.`,
     run: () => change(context, key, record.mod_revision, { request_delete_range: { key: encode(key) } }),
   };
 }
@@ -306,7 +306,7 @@ function deleting(context, key, record) {
 function creating(context, folder) {
   return {
     label: "New key",
-    says: "The key is written if there is none of this name.",
+    says: "Creates the key if it does not exist.",
     fields: [
       { name: "name", label: "Key", value: folder },
       { name: "value", label: "Value", lines: true, optional: true },

@@ -41,7 +41,7 @@ export function locks({ cluster, redraw, changed }) {
       );
       const rows = excerpt.of(all, (lock) => lock.name).map(row);
       const head = ["Lock", "State", "Waiting", "+Held for", "+Token"];
-      const none = h("p", {}, "No lock is held or waited for. ", h("code", {}, "tenure lock NAME -- COMMAND"), " takes one.");
+      const none = h("p", {}, "No locks have holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock.");
       return [
         all.length > 0 ? [excerpt.search("Find a lock"), table("Locks", head, rows), excerpt.more()] : none,
         asCommand(cluster.address, ["ls", "locks"], "/v1/locks/list"),
@@ -73,10 +73,10 @@ function row(lock) {
  * @returns {Child}
  */
 function condition(lock, first) {
-  if (lock.delay) return state("doubtful", `free in ${span(Number(lock.delay.remaining_s ?? -1))}, ${lock.delay.lost_owner_id} was lost`);
+  if (lock.delay) return state("doubtful", `free in ${span(Number(lock.delay.remaining_s ?? -1))}; holder ${lock.delay.lost_owner_id} was lost`);
   const [revoked] = lock.revoked ?? [];
   if (revoked && !first) return state("doubtful", `revoked, waiting for ${who(revoked.labels, revoked.owner_id)} to stop`);
-  if (!first) return state("idle", "changing hands");
+  if (!first) return state("idle", "grant pending");
   const more = Number(lock.holder_count) - 1;
   const others = more > 0 ? ` and ${more.toLocaleString("en")} more` : "";
   const permits = lock.mode === "LOCK_MODE_PERMITS" ? ` (${lock.permits_used} of ${lock.capacity} permits)` : "";
@@ -111,9 +111,9 @@ export function lock(context, name) {
         holders.length > 0 && [h("h2", {}, "Held by"), holdersTable(context, name, told, passed)],
         waiters.length > 0 && [h("h2", {}, `Queue: ${count(lock?.waiter_count, "waiter")}`), queueTable(waiters, name)],
         facts([
-          ["Delay after a loss", Number(policy.delay_s ?? 0) > 0 ? span(Number(policy.delay_s)) : undefined],
+          ["Lock delay", Number(policy.delay_s ?? 0) > 0 ? span(Number(policy.delay_s)) : undefined],
           ["Permits", policy.capacity],
-          ["Longest queue allowed", policy.queue_max],
+          ["Maximum queue length", policy.queue_max],
         ]),
         asCommand(cluster.address, ["show", name], "/v1/locks/inspect", body),
       ];
@@ -147,7 +147,7 @@ function holdersTable(context, name, told, passed) {
       actions.row(place, 6),
     ];
   });
-  return table("Holders", ["Holder", "+Command", "Token", "For", "+If it is dead, free in", "Actions"], rows);
+  return table("Holders", ["Holder", "+Command", "Token", "Held for", "+Session expires in", "Actions"], rows);
 }
 
 /**
@@ -169,12 +169,12 @@ function grant({ cluster }, name, { token, session_id, owner_id }) {
  */
 function asking(context, name, holder) {
   return {
-    label: "Ask to release",
-    says: `${who(holder.labels, holder.owner_id)} is asked to release ${name}, and decides itself.`,
+    label: "Request release",
+    says: `Asks ${who(holder.labels, holder.owner_id)} to release ${name}. The holder can ignore the request.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const { asked } = await context.cluster.call("/v1/locks/request-release", { ...grant(context, name, holder), reason });
-      return asked ? "The holder was asked." : `Token ${holder.token} had ended already. Nothing was done.`;
+      return asked ? "The release request was sent." : `Token ${holder.token} is no longer valid. No changes were made.`;
     },
   };
 }
@@ -193,14 +193,14 @@ function breaking(context, name, holder, { waiters = [], policy = {} }) {
   return {
     label: "Break",
     says: [
-      `${holderName} loses ${name} (token ${holder.token}). `,
-      waiters[0] ? `${who(waiters[0].labels, waiters[0].owner_id)} has it ${when}. ` : "Nobody waits for it. ",
-      "Writes under its guard fail from then on. Make sure that it does nothing else.",
+      `Revokes ${name} from ${holderName} (token ${holder.token}). `,
+      waiters[0] ? `${who(waiters[0].labels, waiters[0].owner_id)} acquires it ${when}. ` : "There are no waiters. ",
+      "The holder's guarded writes will fail. Make sure that its other work has stopped.",
     ],
     fields: [REASON],
     run: async ({ reason }) => {
       const { broken, max_wait_s } = await context.cluster.call("/v1/locks/break", { ...grant(context, name, holder), reason });
-      return broken ? `${holderName} does not hold the lock any more.${successorWait(max_wait_s)}` : `Token ${holder.token} had ended already. Nothing was done.`;
+      return broken ? `${holderName} no longer holds the lock.${successorWait(max_wait_s)}` : `Token ${holder.token} is no longer valid. No changes were made.`;
     },
   };
 }
@@ -224,7 +224,7 @@ function queueTable(waiters, name) {
       h("td", { class: "extra" }, others.length > 0 ? with_ : "–"),
     );
   });
-  return table("Queue", ["Place", "Waiter", "For", "+Command", "+Together with"], rows);
+  return table("Queue", ["Position", "Waiter", "Wait time", "+Command", "+Other requested locks"], rows);
 }
 
 /**
@@ -241,14 +241,14 @@ export function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0)
   if (first) {
     const more = Number(lock.holder_count ?? holders.length) - 1;
     const others = more > 0 ? ` and ${count(more, "other")}` : "";
-    parts.push(`${who(first.labels, first.owner_id)}${others} has had ${name} for ${ago(first.since_unix_ms)}.`);
+    parts.push(`${name} has been held by ${who(first.labels, first.owner_id)}${others} for ${ago(first.since_unix_ms)}.`);
     const left = Number(first.remaining_s ?? 0);
-    if (left >= 0) parts.push(`If it is dead, the lock is free in ${span(Math.max(0, left - passed))}.`);
+    if (left >= 0) parts.push(`Unless renewed, the holder's session expires in ${span(Math.max(0, left - passed))}.`);
     const { release_requested: asked } = holders.find((/** @type {any} */ holder) => holder.release_requested) ?? {};
-    if (asked) parts.push(`${asked.by} has asked for it${asked.reason ? `: ${asked.reason}` : ""}.`);
+    if (asked) parts.push(`${asked.by} requested its release${asked.reason ? `: ${asked.reason}` : ""}.`);
   } else if (lock.delay) {
     const left = Math.max(0, Number(lock.delay.remaining_s ?? 0) - passed);
-    parts.push(`Nobody has ${name}. ${lock.delay.lost_owner_id} was lost under it, so nobody gets it for another ${span(left)}.`);
+    parts.push(`${name} is not held. Holder ${lock.delay.lost_owner_id} was lost, so the lock delay blocks new grants for another ${span(left)}.`);
   } else if (!lock.revoked?.length) {
     parts.push(`${name} is free.`);
   }
@@ -258,7 +258,7 @@ export function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0)
     parts.push(`The grant of ${who(holder.labels, holder.owner_id)} was revoked. Successors wait until it has stopped${limit}.`);
   }
   const [next] = waiters;
-  if (next) parts.push(`Next is ${who(next.labels, next.owner_id)}, waiting for ${ago(next.since_unix_ms)}.`);
-  else parts.push("Nobody waits for it.");
+  if (next) parts.push(`The next waiter is ${who(next.labels, next.owner_id)}, queued for ${ago(next.since_unix_ms)}.`);
+  else parts.push("There are no waiters.");
   return parts.join(" ");
 }

@@ -63,9 +63,9 @@ export function members(context) {
       };
       return [
         alarms,
-        table("Members", ["Member", "State", "+Address for clients", "+Version of etcd's API", "Data", "Actions"], rows),
+        table("Members", ["Member", "State", "+Client URLs", "+etcd API version", "DB size", "Actions"], rows),
         h("h2", {}, "Backup"),
-        h("p", {}, "All keys, leases, locks and users at one moment. ", h("code", {}, "tenure snapshot restore"), " makes a new cluster from it."),
+        h("p", {}, "A point-in-time snapshot of all keys, leases, locks and users. ", h("code", {}, "tenure snapshot restore"), " creates a new cluster from it."),
         h("button", { type: "button", onclick: save }, "Download a backup"),
         h("p", { role: "status" }, backup),
         asCommand(cluster.address, ["endpoint", "status", "--cluster"], "/v3/maintenance/status"),
@@ -79,9 +79,9 @@ export function members(context) {
  * @returns {Child}
  */
 export function condition({ isLeader, isLearner, isConnected, status, behind }) {
-  if (!isConnected && !status) return state("bad", "does not answer");
-  const role = isLeader ? "leads" : isLearner ? "is learning" : "follows";
-  if (!status) return state("idle", `${role}; this browser does not reach it`);
+  if (!isConnected && !status) return state("bad", "unreachable");
+  const role = isLeader ? "leader" : isLearner ? "learner" : "follower";
+  if (!status) return state("idle", `${role}; unreachable from this browser`);
   if (behind > BEHIND) return state("doubtful", `${role}, ${count(behind, "entry", "entries")} behind`);
   return state("good", role);
 }
@@ -98,27 +98,27 @@ function buttons({ cluster }, member, leader) {
   if (!member.isLeader && !member.isLearner && leader) {
     actions.push({
       label: "Make leader",
-      says: `${member.name} leads the cluster instead of ${leader.name}. Writes pause for a moment.`,
+      says: `Transfers leadership from ${leader.name} to ${member.name}. Writes pause briefly.`,
       run: async () => {
         const address = leader.addresses[0] ?? cluster.address;
         await cluster.call("/v3/maintenance/transfer-leadership", { targetID: member.id }, undefined, new URL(address).origin);
-        return `${member.name} leads.`;
+        return `${member.name} is now the leader.`;
       },
     });
   }
   if (member.isLearner) {
     actions.push({
-      label: "Let it vote",
-      says: `${member.name} becomes a full member, if it has caught up.`,
+      label: "Promote",
+      says: `Promotes ${member.name} to a voting member if it has caught up.`,
       run: async () => {
         await cluster.call("/v3/cluster/member/promote", { ID: member.id });
-        return `${member.name} votes.`;
+        return `${member.name} is now a voting member.`;
       },
     });
   }
   actions.push({
     label: "Remove",
-    says: `${member.name} leaves the cluster for good and stops. Its id never returns.`,
+    says: `Permanently removes ${member.name} from the cluster and stops it. Its ID cannot be reused.`,
     fields: [{ name: "name", label: `Type ${member.name} to confirm`, must: member.name }],
     run: async () => {
       await cluster.call("/v3/cluster/member/remove", { ID: member.id });
@@ -137,10 +137,10 @@ function buttons({ cluster }, member, leader) {
 function disarming({ cluster }, id, alarm) {
   return {
     label: "Disarm",
-    says: "The alarm is raised again if its reason lasts. Remove the reason first.",
+    says: "The alarm is raised again if its cause persists. Fix the cause first.",
     run: async () => {
       await cluster.call("/v3/maintenance/alarm", { action: "DEACTIVATE", memberID: id, alarm });
-      return `The alarm of member ${hex(id)} is off.`;
+      return `The alarm of member ${hex(id)} was cleared.`;
     },
   };
 }
@@ -163,9 +163,9 @@ async function saveBackup(cluster, tell) {
       length += piece.size;
       pieces.push(piece);
       rest = remaining_bytes;
-      tell(`${size(length)} so far, ${size(rest)} to come`);
+      tell(`${size(length)} downloaded, ${size(rest)} remaining`);
     }
-    if (rest !== "0") throw new Failure("the backup was cut off; try again", "away");
+    if (rest !== "0") throw new Failure("the backup is incomplete; retry the download", "away");
   } catch (error) {
     tell(error instanceof Error ? error.message : String(error));
     return;

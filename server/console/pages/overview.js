@@ -68,8 +68,8 @@ export function overview({ cluster, changed }) {
         numbers(health),
         h("h2", {}, "Members"),
         table("Members", ["Member", "State"], rows),
-        h("h2", {}, "Lately"),
-        items.length > 0 ? h("ul", { class: "lately" }, items) : h("p", {}, "No election has a new leader, and no service has changed."),
+        h("h2", {}, "Recent events"),
+        items.length > 0 ? h("ul", { class: "lately" }, items) : h("p", {}, "No recent changes to elections or services."),
         asCommand(cluster.address, ["endpoint", "health", "--cluster"], "/v3/maintenance/status"),
       ];
     },
@@ -83,8 +83,8 @@ export function overview({ cluster, changed }) {
  */
 function summary({ members }, needs) {
   const all = count(members.length, "member");
-  if (needs === 0) return `${all}, all well. Nothing needs you.`;
-  return `${all}. ${count(needs, "thing needs", "things need")} you:`;
+  if (needs === 0) return `${all}, all healthy. No issues found.`;
+  return `${all}. ${count(needs, "issue needs", "issues need")} attention:`;
 }
 
 /**
@@ -113,9 +113,9 @@ function numbers({ totals }) {
 function troubles({ members, alarms, isLed }) {
   const all = h("a", { href: "#/members" }, "Members");
   return [
-    !isLed && "No member leads, so nothing can be written. A majority of the members must run and reach each other.",
+    !isLed && "The cluster has no leader and cannot accept writes. A quorum of members must be running and connected.",
     ...alarms.map(({ member, alarm }) => [`${member} has raised the alarm ${word(alarm)}. See `, all, "."]),
-    ...members.filter(({ isConnected, status }) => !isConnected && !status).map(({ name }) => `${name} does not answer.`),
+    ...members.filter(({ isConnected, status }) => !isConnected && !status).map(({ name }) => `${name} is unreachable.`),
     ...members.filter(({ behind }) => behind > BEHIND).map(({ name, behind }) => `${name} is ${count(behind, "entry", "entries")} behind.`),
   ].filter(Boolean);
 }
@@ -125,8 +125,8 @@ function troubles({ members, alarms, isLed }) {
  * @returns {Child[]}
  */
 function troubleOf({ name, protection, instances = 0, routable = 0 }) {
-  if (protection) return [[link("services", name), ` is protected since ${count(protection.lost, "instance")} fell silent at once.`]];
-  return instances > 0 && routable === 0 ? [[link("services", name), " has no instance that can get work."]] : [];
+  if (protection) return [[link("services", name), ` is protected because ${count(protection.lost, "instance")} stopped responding at the same time.`]];
+  return instances > 0 && routable === 0 ? [[link("services", name), " has no instance that can receive traffic."]] : [];
 }
 
 /**
@@ -151,7 +151,7 @@ async function longWaits(cluster, signal) {
   return queues.flatMap(({ lock, holders = [], waiters = [] }) => {
     const since = Number(waiters[0]?.since_unix_ms ?? 0);
     if (!since || Date.now() - since < WAIT_MAX) return [];
-    const holder = holders[0] ? `, which ${who(holders[0].labels, holders[0].owner_id)} has` : "";
+    const holder = holders[0] ? `, held by ${who(holders[0].labels, holders[0].owner_id)}` : "";
     return [[`${who(waiters[0].labels, waiters[0].owner_id)} has waited ${ago(since)} for `, link("locks", lock.name), `${holder}. Waits of over ${span(WAIT_MAX / 1_000)} are listed here.`]];
   });
 }

@@ -76,7 +76,7 @@ export function services({ cluster, redraw, changed }) {
  * @returns {Child}
  */
 export function condition({ instances = 0, routable = 0, protection }) {
-  const text = `${routable.toLocaleString("en")} of ${instances.toLocaleString("en")} get work`;
+  const text = `${routable.toLocaleString("en")} of ${instances.toLocaleString("en")} receive traffic`;
   if (protection) return state("doubtful", `${text}; protected`);
   if (routable === 0) return state(instances === 0 ? "idle" : "bad", text);
   return state(routable < instances ? "doubtful" : "good", text);
@@ -167,7 +167,7 @@ export function service(context, name) {
       return [
         h("p", { class: "summary" }, summary(all)),
         protection && [
-          h("p", { class: "banner" }, `${count(protection.lost, "instance")} of ${protection.instances} fell silent at once, at ${clock(Number(protection.since_unix_ms))}. None is taken for lost, since the network may be the reason.`),
+          h("p", { class: "banner" }, `${count(protection.lost, "instance")} of ${protection.instances} stopped responding at ${clock(Number(protection.since_unix_ms))}. They are not marked as lost, because the cause may be a network failure.`),
           actions.button("protection", ending(context, name, protection)),
           actions.form("protection"),
         ],
@@ -177,8 +177,8 @@ export function service(context, name) {
           excerpt.more(),
         ],
         facts([
-          ["Must stay at work", policy.min_available],
-          ["Removed after being lost for", Number(policy.deregister_after_s ?? 0) > 0 ? span(Number(policy.deregister_after_s)) : undefined],
+          ["Minimum available instances", policy.min_available],
+          ["Deregister lost instances after", Number(policy.deregister_after_s ?? 0) > 0 ? span(Number(policy.deregister_after_s)) : undefined],
         ]),
         asCommand(cluster.address, ["show", name], "/v1/registry/lookup", { services: { service: name } }),
       ];
@@ -191,7 +191,7 @@ export function service(context, name) {
  * @returns {string}
  */
 function summary(instances) {
-  if (instances.length === 0) return "There is no instance.";
+  if (instances.length === 0) return "No instances.";
   /** @type {Map<string, [number, number]>} */
   const zones = new Map();
   for (const { registration, routable } of instances) {
@@ -200,7 +200,7 @@ function summary(instances) {
     zones.set(zone, [some + (routable ? 1 : 0), all + 1]);
   }
   const routable = instances.filter((instance) => instance.routable).length;
-  const total = `${routable.toLocaleString("en")} of ${count(instances.length, "instance")} get work.`;
+  const total = `${routable.toLocaleString("en")} of ${count(instances.length, "instance")} receive traffic.`;
   if (zones.size < 2) return total;
   const each = [...zones].sort().map(([zone, [some, all]]) => `${zone || "no zone"} ${some} of ${all}`);
   return `${total} By zone: ${each.join(", ")}.`;
@@ -272,7 +272,7 @@ function health(instance) {
  */
 function states({ health, drain, maintenance, stale }) {
   const drained = drain && (drain.over ? "drained" : "draining");
-  return [word(health, "HEALTH_"), drained, maintenance && "in maintenance", stale && "silent"].filter(Boolean);
+  return [word(health, "HEALTH_"), drained, maintenance && "in maintenance", stale && "stale"].filter(Boolean);
 }
 
 /**
@@ -289,9 +289,9 @@ async function set({ cluster }, service, instance, change) {
   const request = { service, id, if_revision: instance.mod_revision, ...change };
   const { outcome, routable } = await cluster.call("/v1/registry/set-instance", request);
   if (outcome === "SET") return `${id} was changed.`;
-  if (outcome === "NOT_REGISTERED") return `${id} has left. Nothing was done.`;
-  if (outcome === "MIN_AVAILABLE") return `Only ${count(routable, "other")} would get work, which the service's policy forbids. Nothing was done.`;
-  return `${id} has changed since you looked. Nothing was done; look again.`;
+  if (outcome === "NOT_REGISTERED") return `${id} is no longer registered. No changes were made.`;
+  if (outcome === "MIN_AVAILABLE") return `Only ${count(routable, "other instance")} would receive traffic, which is below the service's minimum. No changes were made.`;
+  return `${id} was modified concurrently. No changes were made; review it and retry.`;
 }
 
 /**
@@ -303,7 +303,7 @@ async function set({ cluster }, service, instance, change) {
 function draining(context, service, instance) {
   return {
     label: "Drain",
-    says: `${instance.registration.id} gets no new work, and has 5 minutes to finish what it has.`,
+    says: `${instance.registration.id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`,
     fields: [REASON],
     run: ({ reason }) => set(context, service, instance, { drain: { deadline_s: 300, reason } }),
   };
@@ -318,7 +318,7 @@ function draining(context, service, instance) {
 function returning(context, service, instance) {
   return {
     label: "End drain",
-    says: `${instance.registration.id} gets work again.`,
+    says: `${instance.registration.id} will receive traffic again.`,
     run: () => set(context, service, instance, { undrain: true }),
   };
 }
@@ -334,7 +334,7 @@ function maintaining(context, service, instance, maintenance) {
   const { id } = instance.registration;
   return {
     label: maintenance ? "Start maintenance" : "End maintenance",
-    says: maintenance ? `${id} gets no new work until somebody ends the maintenance.` : `${id} gets work again once it is healthy.`,
+    says: maintenance ? `${id} will receive no new traffic until maintenance is ended.` : `${id} will receive traffic again once it is healthy.`,
     run: () => set(context, service, instance, { maintenance }),
   };
 }
@@ -348,11 +348,11 @@ function maintaining(context, service, instance, maintenance) {
 function ending({ cluster }, service, protection) {
   return {
     label: "End protection",
-    says: `The silent instances of ${service} are taken for lost at once, and get no more work: ${count(protection.lost, "instance")} when the protection began.`,
+    says: `Immediately marks the unresponsive instances of ${service} as lost (${count(protection.lost, "instance")} when protection started). They will receive no more traffic.`,
     fields: [{ name: "name", label: `Type ${service} to confirm`, must: service }],
     run: async () => {
       const { ended } = await cluster.call("/v1/registry/end-protection", { service });
-      return ended ? "The protection has ended." : "The service was not protected any more.";
+      return ended ? "Protection has ended." : "Protection had already ended.";
     },
   };
 }

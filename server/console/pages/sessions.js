@@ -56,9 +56,9 @@ export function sessions({ cluster, redraw, changed }) {
       return [
         known.length > 0
           ? [excerpt.search("Find a session"), table("Sessions", ["Session", "Command", "+Open for", "+TTL"], rows)]
-          : h("p", {}, "No session is open. Every process that holds a lock, stands for election or is registered has one."),
+          : h("p", {}, "No session is open. Every process that holds a lock, campaigns in an election or registers an instance has one."),
         excerpt.more(),
-        isCut && h("p", { class: "quiet" }, `These are the first ${known.length}. tenure ls sessions shows all.`),
+        isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls sessions" to list all.`),
         asCommand(cluster.address, ["ls", "sessions"], "/v1/sessions/list"),
       ];
     },
@@ -102,15 +102,15 @@ export function session(context, name) {
       });
       return [
         facts([
-          ["Ends, unless renewed, in", span(Number(remaining ?? 0))],
+          ["Remaining TTL", span(Number(remaining ?? 0))],
           ["TTL", span(Number(ttl))],
           ["Open for", ago(opened_unix_ms)],
           .../** @type {[string, string][]} */ (Object.entries(labels)),
         ]),
         actions.button("session", killing(context, id, who(labels, name), belongings.length)),
         actions.form("session"),
-        h("h2", {}, "What depends on it"),
-        belongings.length > 0 ? table("Belongings", ["Name", "Kind"], rows) : h("p", {}, "Nothing."),
+        h("h2", {}, "Attached resources"),
+        belongings.length > 0 ? table("Attached resources", ["Name", "Kind"], rows) : h("p", {}, "None."),
         command,
       ];
     },
@@ -122,7 +122,7 @@ export function session(context, name) {
  * @returns {string}
  */
 function past(ended) {
-  if (!ended) return "There is no such session, or it ended more than ten minutes ago.";
+  if (!ended) return "Session not found. It may have ended more than ten minutes ago.";
   const { how = "EXPIRED", by, reason, unix_ms } = ended;
   return [`The session has ended: ${word(how)}`, by && `by ${by}`, reason && `(${reason})`, unix_ms && `${ago(unix_ms)} ago`]
     .filter(Boolean)
@@ -139,11 +139,11 @@ function past(ended) {
 function killing({ cluster }, id, name, number) {
   return {
     label: "Kill",
-    says: `${name} loses everything that depends on its session: ${number} keys, with its locks, leads and registrations. Others have them next.`,
+    says: `Ends the session of ${name} and deletes its ${number} keys, including its registrations. Its locks and leaderships pass to their successors.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const { killed, max_wait_s } = await cluster.call("/v1/sessions/kill", { session: id, reason, by: cluster.user || "console" });
-      return killed ? `The session has ended.${successorWait(max_wait_s)}` : "It had ended already. Nothing was done.";
+      return killed ? `The session has ended.${successorWait(max_wait_s)}` : "The session has already ended. No changes were made.";
     },
   };
 }

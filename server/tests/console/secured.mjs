@@ -67,12 +67,12 @@ after(async () => {
 const open = (path) => page.evaluate(`location.hash = "#/${path}"`);
 const appears = (text) => page.getByText(text).first().waitFor();
 
-test("over TLS, a limited user works with what is his and is told about the rest", async () => {
+test("a restricted user can access only permitted resources over TLS", async () => {
   await page.goto(`${address}/ui/#/locks`);
   await page.getByLabel("User").fill("app");
   await page.getByLabel("Password").fill("secret-of-app");
   await page.keyboard.press("Enter");
-  await appears("app may not see everything here.");
+  await appears("app does not have permission to view this page.");
   await page.getByLabel("Name").fill("jobs/nightly");
   await page.keyboard.press("Enter");
   await appears("jobs/nightly is free.");
@@ -84,20 +84,20 @@ test("over TLS, a limited user works with what is his and is told about the rest
   await page.locator("form").getByRole("button", { name: "Edit" }).click();
   await appears("/app/colour was changed.");
   await open("keys/%2Fother%2Fcolour");
-  await appears("app may not see /other/colour.");
+  await appears("app does not have permission to view /other/colour.");
   assert.equal(await page.getByText("red").count(), 0);
 
   for (const path of ["", "elections", "services", "sessions", "keys"]) {
     await open(path);
-    await appears("app may not see everything here.");
+    await appears("app does not have permission to view this page.");
   }
-  await page.getByRole("link", { name: "What app may use" }).click();
-  await appears("use locks jobs/*");
-  await appears("use /app/");
+  await page.getByRole("link", { name: "Permissions of app" }).click();
+  await appears("read and write locks jobs/*");
+  await appears("read and write /app/");
   assert.deepEqual(errors, []);
 });
 
-test("a page that loses a part on the way is loaded again", async () => {
+test("the page reloads after a module fails to load", async () => {
   const other = await newPage(browser, { ignoreHTTPSErrors: true });
   let isLost = false;
   await other.route("**/lib/text.js", (route) => {

@@ -81,14 +81,14 @@ async function examine(name) {
   assert.deepEqual(errors, [], name);
 }
 
-test("a lock is taken from its holder by keyboard, and the next one has it", async () => {
+test("breaking a lock by keyboard grants it to the next waiter", async () => {
   for (const place of [0, 1, 2, 3]) {
     tenure("lock", "jobs/nightly", "--endpoints", TENURE_ENDPOINTS, "--", "sleep", "600");
     if (place > 0) fault("queued", "jobs/nightly", String(place));
     else while (!(await call("/v1/locks/inspect", { name: "jobs/nightly" })).holders);
   }
   await open("");
-  await appears("3 members, all well. Nothing needs you.");
+  await appears("3 members, all healthy. No issues found.");
   await open("locks");
   await page.getByRole("link", { name: "jobs/nightly" }).click();
   await appears("Queue: 3 waiters");
@@ -97,15 +97,15 @@ test("a lock is taken from its holder by keyboard, and the next one has it", asy
   const token = await page.locator("tbody td.number").first().textContent();
   await page.getByRole("button", { name: "Break" }).focus();
   await page.keyboard.press("Enter");
-  await appears(`${first} loses jobs/nightly (token ${token}). ${next} has it next.`);
+  await appears(`Revokes jobs/nightly from ${first} (token ${token}). ${next} acquires it next.`);
   await page.keyboard.type("the host is dead");
   await page.keyboard.press("Enter");
-  await appears(`${first} does not hold the lock any more.`);
+  await appears(`${first} no longer holds the lock.`);
   await appears("Queue: 2 waiters");
   assert.equal(await page.locator("tbody th").first().textContent(), next);
 });
 
-test("every page is drawn without an error", async () => {
+test("every page renders without errors", async () => {
   tenure("elect", "db/main", "--id", "n1", "--value", "10.0.0.1:5432", "--endpoints", TENURE_ENDPOINTS, "--", "sleep", "600");
   while ((await call("/v1/elections/leader", { name: "db/main" })).vacant !== undefined);
   tenure("elect", "db/main", "--id", "n2", "--value", "10.0.0.2:5432", "--endpoints", TENURE_ENDPOINTS, "--", "sleep", "600");
@@ -119,18 +119,18 @@ test("every page is drawn without an error", async () => {
   await put("config/colour", '{"door":"red"}');
   await put("config/colour", '{"door":"blue"}');
   const pages = {
-    "": "web has a new instance web-1",
+    "": "web registered instance web-1",
     locks: "jobs/nightly",
     elections: "db/main",
-    "elections/db%2Fmain": "n1 leads db/main. The next would be n2.",
-    services: "2 of 3 get work",
-    "services/web": "2 of 3 instances get work. By zone: a 1 of 1, b 1 of 2.",
+    "elections/db%2Fmain": "n1 is the leader of db/main. The next candidate is n2.",
+    services: "2 of 3 receive traffic",
+    "services/web": "2 of 3 instances receive traffic. By zone: a 1 of 1, b 1 of 2.",
     sessions: "sleep 600",
     keys: "config/",
     "keys/config%2F": "colour",
     "keys/config%2Fcolour": '"door": "blue"',
-    members: "leads",
-    access: "Whoever reaches this cluster may do everything.",
+    members: /● leader/u,
+    access: "Every client has full access.",
   };
   for (const [path, text] of Object.entries(pages)) {
     await open(path);
@@ -139,19 +139,19 @@ test("every page is drawn without an error", async () => {
   }
   await open("sessions");
   await page.locator("tbody th a").first().click();
-  await appears("Ends, unless renewed, in");
+  await appears("Remaining TTL");
   await examine("session");
   await open("keys/config%2Fcolour");
   await page.getByRole("button", { name: "Show an earlier version" }).click();
   await appears('−   "door": "red"');
   await open("sessions/nonsense");
-  await appears("There is no such session");
+  await appears("Session not found");
   await open("locks/50%");
   await appears("50% is free.");
   await page.keyboard.press("/");
   await page.keyboard.type("db/main");
   await page.keyboard.press("Enter");
-  await appears("n1 leads db/main.");
+  await appears("n1 is the leader of db/main.");
   await open("find/config%2Fcolour");
   await appears('"door": "blue"');
 });
@@ -173,11 +173,11 @@ test("the latest checks of remote instances are shown", async () => {
   target.close();
 });
 
-test("the lead is handed over, and a backup is downloaded", async () => {
+test("leadership is transferred, and a backup is downloaded", async () => {
   await open("elections/db%2Fmain");
-  await page.getByRole("button", { name: "Hand over to it" }).click();
-  await page.locator("form").getByRole("button", { name: "Hand over to it" }).click();
-  await appears("n2 leads db/main.");
+  await page.getByRole("button", { name: "Transfer leadership" }).click();
+  await page.locator("form").getByRole("button", { name: "Transfer leadership" }).click();
+  await appears("n2 is the leader of db/main.");
   await open("members");
   const [download] = await Promise.all([
     page.waitForEvent("download"),
@@ -187,7 +187,7 @@ test("the lead is handed over, and a backup is downloaded", async () => {
   assert.match(told, /revision/iu);
 });
 
-test("what has changed since a person looked is left alone", async () => {
+test("an edit fails after a concurrent modification", async () => {
   const put = (value) => call("/v3/kv/put", { key: btoa("config/size"), value: btoa(value) });
   await put("small");
   await open("keys/config%2Fsize");
@@ -195,7 +195,7 @@ test("what has changed since a person looked is left alone", async () => {
   await put("large");
   await page.getByLabel("Value").fill("tiny");
   await page.locator("form").getByRole("button", { name: "Edit" }).click();
-  await appears("config/size has changed since you looked. Nothing was done; look again.");
+  await appears("config/size was modified concurrently. No changes were made; review it and retry.");
   await page.locator("pre.value", { hasText: "large" }).waitFor();
   await page.getByRole("button", { name: "Edit" }).first().click();
   await page.getByLabel("Value").fill("tiny");
@@ -205,7 +205,7 @@ test("what has changed since a person looked is left alone", async () => {
   assert.equal(atob(kvs[0].value), "tiny");
 });
 
-test("text that others wrote stays text", async () => {
+test("untrusted text is not rendered as HTML", async () => {
   for (const text of ['<img src=x onerror="alert(1)">', "=1+cmd|'calc'!A1"]) {
     const labels = { command: `${text}\u001b[31m`, host: text };
     const { session } = await call("/v1/sessions/open", { ttl: "600", labels });
@@ -220,7 +220,7 @@ test("text that others wrote stays text", async () => {
   assert.deepEqual(errors, []);
 });
 
-test("ten thousand locks and instances are drawn", async () => {
+test("ten thousand locks and instances are rendered", async () => {
   const { session } = await call("/v1/sessions/open", { ttl: "600" });
   const number = (at) => String(at).padStart(5, "0");
   const locks = Array.from({ length: 10_000 }, (_, at) => ({ name: `many/${number(at)}` }));
@@ -229,7 +229,7 @@ test("ten thousand locks and instances are drawn", async () => {
   const registrations = locks.map((_, at) => ({ service: "many", id: `i-${number(at)}`, incarnation: 1, session: session.id, endpoints: [{ host: "10.0.0.1", port: 80 }] }));
   await callAll("/v1/registry/register", registrations.map((registration) => ({ registration })));
   await open("access");
-  await appears("Whoever reaches");
+  await appears("Authentication is disabled");
   for (const [path, text] of [["locks", "Showing 200 of 10,00"], ["services/many", "Showing 200 of 10,000"]]) {
     const began = performance.now();
     await page.evaluate(`location.hash = "#/${path}"`);
@@ -243,7 +243,7 @@ test("ten thousand locks and instances are drawn", async () => {
   assert.equal(await page.locator("tbody th").count(), 1);
 });
 
-test("the page goes on after its member was killed", async () => {
+test("the page fails over when its member is killed", async () => {
   const status = await Promise.all(members.map((address) => callAt(address, "/v3/maintenance/status", {})));
   const leader = status.findIndex((told) => told.leader === told.header.member_id);
   await page.goto(`${members[leader]}/ui/#/locks/jobs%2Fnightly`);
@@ -257,7 +257,7 @@ test("the page goes on after its member was killed", async () => {
   assert.deepEqual(errors, []);
 });
 
-test("a cluster with users asks for a login", async () => {
+test("a login is required when authentication is enabled", async () => {
   // The test before has killed the member that this page came from.
   const member = members.find((address) => !page.url().startsWith(address));
   const auth = (path, body) => callAt(member, `/v3/auth/${path}`, body);
@@ -272,7 +272,7 @@ test("a cluster with users asks for a login", async () => {
   await appears("authentication failed");
   await page.getByLabel("Password").fill("secret");
   await page.keyboard.press("Enter");
-  await appears("This cluster asks for logins.");
+  await appears("Authentication is enabled.");
   await page.getByRole("searchbox").fill("config/colour");
-  await appears("root may write it.");
+  await appears("root can write this key.");
 });
