@@ -27,9 +27,9 @@ fn grant(store: &Store, lease: i64) {
 fn wait(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiting {
     let store = store.clone();
     tasks.start(async move {
-        let place = line::enter(&store, "l".into(), lease, lease.to_string().into()).await?;
-        let turn = line::wait(&store, &place).await?;
-        Ok((place, turn))
+        let entry = line::enter(&store, "l".into(), lease, lease.to_string().into()).await?;
+        let turn = line::wait(&store, &entry).await?;
+        Ok((entry, turn))
     })
 }
 
@@ -39,9 +39,9 @@ fn come(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiting {
     wait(store, tasks, lease)
 }
 
-fn front(waiting: &Waiting) -> QueuePlace {
-    match waiting.done() {
-        Ok((place, Turn::Front { .. })) => place,
+fn front(waiter: &Waiting) -> QueuePlace {
+    match waiter.done() {
+        Ok((entry, Turn::Front { .. })) => entry,
         other => panic!("{other:?}"),
     }
 }
@@ -52,7 +52,7 @@ fn unlock(store: &Store, key: Bytes) {
 }
 
 #[test]
-fn keys_are_named_as_etcds_clients_name_them() {
+fn key_names_match_etcd_clients() {
     assert_eq!(line::key(b"l", 0x3cee_a1fc), Bytes::from("l/3ceea1fc"));
     assert_eq!(line::key(b"", -0x2a), Bytes::from("/-2a"));
     assert_eq!(line::key(b"a", i64::MIN), Bytes::from("a/-8000000000000000"));
@@ -60,185 +60,208 @@ fn keys_are_named_as_etcds_clients_name_them() {
 }
 
 #[test]
-fn each_goes_when_the_one_before_him_has_gone() {
+fn waiters_acquire_in_arrival_order() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let line: Vec<Waiting> = (1..=20).map(|lease| come(&store, &mut tasks, lease)).collect();
+    let waiters: Vec<Waiting> = (1..=20).map(|lease| come(&store, &mut tasks, lease)).collect();
     tasks.settle();
+
     let mut last = 0;
-    for (number, waiting) in line.iter().enumerate() {
-        let place = front(waiting);
-        assert!(place.create_revision > last);
-        last = place.create_revision;
-        let told = store.calls().changes;
-        unlock(&store, place.key);
+    for (number, waiter) in waiters.iter().enumerate() {
+        let entry = front(waiter);
+        assert!(entry.create_revision > last);
+        last = entry.create_revision;
+
+        let changes_before = store.calls().changes;
+        unlock(&store, entry.key);
         tasks.settle();
-        assert_eq!(store.calls().changes - told, usize::from(number < 19), "one is woken, and no more");
+        assert_eq!(
+            store.calls().changes - changes_before,
+            usize::from(number < 19),
+            "exactly one waiter is woken"
+        );
     }
 }
 
 /// In this case etcd 3.4 tells the waiter that it holds the lock. Later versions report the loss
 /// only after all earlier waiters have left.
 #[test]
-fn who_loses_his_lease_while_waiting_is_told_at_once() {
+fn waiter_is_notified_when_its_lease_expires() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let line: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
+    let waiters: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
     tasks.settle();
+
     store.expire(2);
     tasks.settle();
-    assert_eq!(line[1].done().unwrap().1, Turn::Gone);
-    assert!(!line[2].is_done(), "who is behind him is not at the front for that");
-    unlock(&store, front(&line[0]).key);
+    assert_eq!(waiters[1].done().unwrap().1, Turn::Gone);
+    assert!(!waiters[2].is_done(), "the next waiter must still wait");
+
+    unlock(&store, front(&waiters[0]).key);
     tasks.settle();
-    front(&line[2]);
+    front(&waiters[2]);
 }
 
 #[test]
-fn who_goes_together_with_the_one_before_him_holds_nothing() {
+fn waiter_deleted_with_predecessor_gets_no_lock() {
     let store = Store::default();
     let mut tasks = Tasks::default();
     let first = come(&store, &mut tasks, 1);
     let second = come(&store, &mut tasks, 2);
     tasks.settle();
+
     store.with(|solo| {
         let all =
             DeleteRangeRequest { key: "l/".into(), range_end: "l0".into(), ..DeleteRangeRequest::default() };
         solo.delete_range(&all).unwrap();
     });
     tasks.settle();
+
     front(&first);
     assert_eq!(second.done().unwrap().1, Turn::Gone);
 }
 
 #[test]
-fn a_second_call_of_a_lease_stands_where_the_first_does() {
+fn second_call_with_same_lease_shares_queue_entry() {
     let store = Store::default();
     let mut tasks = Tasks::default();
     let first = come(&store, &mut tasks, 1);
     let second = come(&store, &mut tasks, 2);
     tasks.settle();
-    let repeat = wait(&store, &mut tasks, 2);
+
+    let retry = wait(&store, &mut tasks, 2);
     tasks.settle();
     unlock(&store, front(&first).key);
     tasks.settle();
+
     let first = front(&second);
-    let repeat = front(&repeat);
-    assert_eq!(first.create_revision, repeat.create_revision);
-    assert_eq!((first.fresh, repeat.fresh), (true, false));
-    assert_eq!(repeat.value, Bytes::from("2"));
+    let retry = front(&retry);
+    assert_eq!(first.create_revision, retry.create_revision);
+    assert_eq!((first.fresh, retry.fresh), (true, false));
+    assert_eq!(retry.value, Bytes::from("2"));
 }
 
 #[test]
-fn a_lost_answer_takes_no_second_place() {
+fn lost_response_creates_no_second_queue_entry() {
     for fault in [Fault::ReplyLost, Fault::RequestLost] {
         let store = Store::default();
         let mut tasks = Tasks::default();
         store.on_txn(0, fault);
-        let waiting = come(&store, &mut tasks, 1);
+
+        let waiter = come(&store, &mut tasks, 1);
         tasks.settle();
-        assert!(front(&waiting).fresh, "{fault:?}");
+        assert!(front(&waiter).fresh, "{fault:?}");
         assert_eq!(store.keys(b"l/").len(), 1);
     }
 }
 
 #[test]
-fn a_compaction_under_those_who_wait_changes_nothing() {
+fn waiters_survive_compaction() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let line: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
+    let waiters: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
     tasks.settle();
-    unlock(&store, front(&line[0]).key);
+
+    unlock(&store, front(&waiters[0]).key);
     unlock(&store, line::key(b"l", 2));
     store.compact(store.revision());
     tasks.settle();
-    assert_eq!(line[1].done().unwrap().1, Turn::Gone);
-    front(&line[2]);
+
+    assert_eq!(waiters[1].done().unwrap().1, Turn::Gone);
+    front(&waiters[2]);
 }
 
 #[test]
-fn only_the_own_place_is_given_up() {
+fn leave_deletes_only_matching_create_revision() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiting = come(&store, &mut tasks, 1);
+    let waiter = come(&store, &mut tasks, 1);
     tasks.settle();
-    let old = front(&waiting);
+    let old = front(&waiter);
+
     unlock(&store, old.key.clone());
-    let again = wait(&store, &mut tasks, 1);
+    let new = wait(&store, &mut tasks, 1);
     tasks.settle();
-    let again = front(&again);
-    for (place, left) in [(old, 1), (again, 0)] {
-        let leaving = store.clone();
-        run(async move { line::leave(&leaving, &place.key, place.create_revision).await }).unwrap();
-        assert_eq!(store.keys(b"l/").len(), left);
+    let new = front(&new);
+
+    for (entry, remaining) in [(old, 1), (new, 0)] {
+        let client = store.clone();
+        run(async move { line::leave(&client, &entry.key, entry.create_revision).await }).unwrap();
+        assert_eq!(store.keys(b"l/").len(), remaining);
     }
 }
 
 #[test]
-fn only_who_has_the_key_proclaims_and_it_stays_on_its_lease() {
+fn proclaim_requires_leader_key_and_keeps_lease() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiting = come(&store, &mut tasks, 1);
+    let waiter = come(&store, &mut tasks, 1);
     tasks.settle();
-    let place = front(&waiting);
+    let entry = front(&waiter);
     let proclaim = |created| {
         let store = store.clone();
-        let key = place.key.clone();
+        let key = entry.key.clone();
         run(async move { election::proclaim(&store, &key, created, "new".into()).await }).unwrap()
     };
-    assert_eq!(proclaim(place.create_revision + 1), None);
-    assert!(proclaim(place.create_revision).is_some());
-    let kept = &store.keys(b"l/")[0];
-    assert_eq!((&kept.value[..], kept.lease), (&b"new"[..], 1));
-    let asking = store.clone();
-    let (leader, _) = run(async move { election::leader(&asking, b"l").await }).unwrap();
-    assert_eq!(leader.as_ref(), Some(kept));
+
+    assert_eq!(proclaim(entry.create_revision + 1), None);
+    assert!(proclaim(entry.create_revision).is_some());
+    let stored = &store.keys(b"l/")[0];
+    assert_eq!((&stored.value[..], stored.lease), (&b"new"[..], 1));
+
+    let client = store.clone();
+    let (leader, _) = run(async move { election::leader(&client, b"l").await }).unwrap();
+    assert_eq!(leader.as_ref(), Some(stored));
 }
 
 /// Starts an observer. Returns the values that it has reported, which grow while it runs.
 fn observe(store: &Store, tasks: &mut Tasks) -> Rc<RefCell<Vec<String>>> {
-    let told = Rc::new(RefCell::new(Vec::new()));
+    let values = Rc::new(RefCell::new(Vec::new()));
     let store = store.clone();
-    let telling = told.clone();
+    let sink = values.clone();
+
     tasks.start(async move {
         let mut observer = Observer::begin(store, "l".into()).await.unwrap();
         while let Ok((leader, _)) = observer.next().await {
-            telling.borrow_mut().push(String::from_utf8(leader.value.to_vec()).unwrap());
+            sink.borrow_mut().push(String::from_utf8(leader.value.to_vec()).unwrap());
         }
     });
-    told
+    values
 }
 
 /// etcd's observer follows one key at a time and reads the state again in between. So it misses
 /// leaders of that period, and takes the first candidate that writes a key for the leader.
 #[test]
-fn an_observer_misses_no_leader_and_takes_no_candidate_for_one() {
+fn observer_reports_every_leader_and_no_candidate() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let told = observe(&store, &mut tasks);
+    let values = observe(&store, &mut tasks);
     tasks.settle();
-    assert!(told.borrow().is_empty());
+    assert!(values.borrow().is_empty());
+
     let enter = |lease: i64| {
         grant(&store, lease);
         let store = store.clone();
         run(async move { line::enter(&store, "l".into(), lease, lease.to_string().into()).await }).unwrap()
     };
+
     // All of this happens before the observer runs again.
     let first = enter(1);
     for lease in 2..=4 {
         enter(lease);
     }
-    let proclaiming = store.clone();
-    run(async move {
-        election::proclaim(&proclaiming, &first.key, first.create_revision, "1 again".into()).await
-    })
+    let client = store.clone();
+    run(
+        async move { election::proclaim(&client, &first.key, first.create_revision, "1 again".into()).await },
+    )
     .unwrap();
     for lease in [3, 1, 2, 4] {
         store.expire(lease);
     }
     enter(5);
+
     tasks.settle();
-    assert_eq!(*told.borrow(), ["1", "1 again", "2", "4", "5"]);
+    assert_eq!(*values.borrow(), ["1", "1 again", "2", "4", "5"]);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -260,12 +283,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Checks that a waiter is told of its turn only if it was at the front at that revision, and that
-/// after each `Settle` the waiter at the front has been told.
+/// Checks that a waiter is notified of its turn only if it was at the front at that revision, and that
+/// after each `Settle` the waiter at the front has been notified.
 fn the_line_is_what_the_keys_say(steps: Vec<Step>) {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let (mut waiting, mut told): (Vec<Waiting>, Vec<i64>) = (Vec::new(), Vec::new());
+    let mut waiting: Vec<Waiting> = Vec::new();
+    let mut granted: Vec<i64> = Vec::new();
+
     for step in steps.into_iter().chain([Step::Settle]) {
         match step {
             Step::Come(lease) => {
@@ -288,16 +313,16 @@ fn the_line_is_what_the_keys_say(steps: Vec<Step>) {
                 tasks.settle();
                 waiting.retain(|waiting| match waiting.result() {
                     None => true,
-                    Some(Ok((place, Turn::Front { revision }))) => {
-                        assert!(revision >= place.create_revision);
-                        if place.fresh {
-                            told.push(place.create_revision);
+                    Some(Ok((entry, Turn::Front { revision }))) => {
+                        assert!(revision >= entry.create_revision);
+                        if entry.fresh {
+                            granted.push(entry.create_revision);
                         } else {
                             // The lease ended and was granted again before its first call ran, so
                             // that both calls share one place.
                             assert!(
-                                told.contains(&place.create_revision),
-                                "a repeat is told what the first call was"
+                                granted.contains(&entry.create_revision),
+                                "a retry gets the result of the first call"
                             );
                         }
                         false
@@ -305,10 +330,14 @@ fn the_line_is_what_the_keys_say(steps: Vec<Step>) {
                     Some(Ok((_, Turn::Gone)) | Err(Failure::LeaseUnknown)) => false,
                     Some(Err(failure)) => panic!("{failure}"),
                 });
+
                 if let Some(front) = store.keys(b"l/").iter().map(|kv| kv.create_revision).min() {
-                    assert!(told.contains(&front), "{front} is at the front and waits in vain");
+                    assert!(granted.contains(&front), "{front} is at the front but was not notified");
                 }
-                assert!(told.is_sorted_by(|a, b| a < b), "tokens rise in the order of grants: {told:?}");
+                assert!(
+                    granted.is_sorted_by(|a, b| a < b),
+                    "tokens rise in the order of grants: {granted:?}"
+                );
             }
         }
     }
@@ -318,7 +347,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_one_is_at_the_front_and_knows_it(steps in prop::collection::vec(step(), 1..60)) {
+    fn front_waiter_is_always_notified(steps in prop::collection::vec(step(), 1..60)) {
         the_line_is_what_the_keys_say(steps);
     }
 }

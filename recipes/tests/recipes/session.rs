@@ -16,10 +16,10 @@ fn wish(client_key: &str) -> OpenRequest {
     OpenRequest { ttl_s: 10, labels, client_key: client_key.to_owned(), unix_ms: 5 }
 }
 
-fn open(store: &Store, unused: i64, client_key: &str) -> Result<Opened, Error> {
+fn open(store: &Store, lease_id: i64, client_key: &str) -> Result<Opened, Error> {
     let store = store.clone();
-    let wish = wish(client_key);
-    run(async move { session::open(&store, &Root::server(), unused, &wish).await })
+    let request = wish(client_key);
+    run(async move { session::open(&store, &Root::server(), lease_id, &request).await })
 }
 
 /// Attaches a key to a session, as a lock does.
@@ -42,13 +42,15 @@ fn refused(error: Error) -> Reason {
 }
 
 #[test]
-fn a_repeated_open_finds_the_first_ones_session() {
+fn open_with_same_client_key_returns_same_session() {
     let store = Store::default();
     let first = open(&store, 11, "key").unwrap();
     assert_eq!((first.session.id, first.existed), (11, false));
+
     let second = open(&store, 12, "key").unwrap();
     assert_eq!((second.session, second.existed), (first.session, true));
-    assert_eq!(leases(&store), 1, "the repeat leaves no lease behind");
+    assert_eq!(leases(&store), 1, "the retry leaked a lease");
+
     // An open without a client key, or with another one, creates a new session.
     assert_eq!(open(&store, 13, "").unwrap().session.id, 13);
     assert_eq!(open(&store, 14, "").unwrap().session.id, 14);
@@ -56,7 +58,7 @@ fn a_repeated_open_finds_the_first_ones_session() {
 }
 
 #[test]
-fn a_lost_answer_opens_no_second_session() {
+fn lost_response_opens_no_second_session() {
     for fault in [Fault::ReplyLost, Fault::RequestLost] {
         for key in ["key", ""] {
             let store = Store::default();
@@ -69,58 +71,65 @@ fn a_lost_answer_opens_no_second_session() {
 
 /// The first session ends between the moments when the repeated call finds it and renews it.
 #[test]
-fn a_key_whose_session_has_ended_opens_another() {
+fn client_key_of_expired_session_opens_new_session() {
     let store = Store::default();
     open(&store, 11, "key").unwrap();
+
     store.on_txn(0, Fault::ExpiresAfter(11));
     let second = open(&store, 12, "key").unwrap();
     assert_eq!((second.session.id, second.existed), (12, false));
+
     store.expire(12);
     assert_eq!(open(&store, 13, "key").unwrap().session.id, 13);
 }
 
 #[test]
-fn what_cannot_be_opened_is_refused() {
+fn invalid_open_requests_are_rejected() {
     let store = Store::default();
-    let ask = |wish: OpenRequest| {
+    let reject_reason = |request: OpenRequest| {
         let store = store.clone();
-        refused(run(async move { session::open(&store, &Root::server(), 7, &wish).await }).unwrap_err())
+        refused(run(async move { session::open(&store, &Root::server(), 7, &request).await }).unwrap_err())
     };
-    assert_eq!(ask(OpenRequest { ttl_s: 0, ..wish("") }), Reason::TtlOutOfRange);
-    assert_eq!(ask(OpenRequest { ttl_s: 86_401, ..wish("") }), Reason::TtlOutOfRange);
-    assert_eq!(ask(wish(&"k".repeat(129))), Reason::IdInvalid);
+
+    assert_eq!(reject_reason(OpenRequest { ttl_s: 0, ..wish("") }), Reason::TtlOutOfRange);
+    assert_eq!(reject_reason(OpenRequest { ttl_s: 86_401, ..wish("") }), Reason::TtlOutOfRange);
+    assert_eq!(reject_reason(wish(&"k".repeat(129))), Reason::IdInvalid);
     let labels = (0..33).map(|label| (label.to_string(), String::new())).collect();
-    assert_eq!(ask(OpenRequest { labels, ..wish("") }), Reason::LabelsInvalid);
+    assert_eq!(reject_reason(OpenRequest { labels, ..wish("") }), Reason::LabelsInvalid);
     assert_eq!(leases(&store), 0);
 }
 
 #[test]
-fn a_session_is_renewed_whatever_became_of_earlier_answers() {
+fn renewal_succeeds_after_lost_responses() {
     let store = Store::default();
     let session = open(&store, 11, "").unwrap().session;
+
     for _ in 0..5 {
         store.advance(9_000);
-        let renewing = store.clone();
+        let client = store.clone();
         // The response to every second renewal is ignored, as if it were lost.
-        let (_lost, told) =
-            run(async move { (renewing.keep_alive(11).await, renewing.keep_alive(11).await) });
-        assert_eq!(told, Ok(Some(session.ttl)));
+        let (_lost, ttl) = run(async move { (client.keep_alive(11).await, client.keep_alive(11).await) });
+        assert_eq!(ttl, Ok(Some(session.ttl)));
     }
+
     store.advance(12_000);
-    let renewing = store.clone();
-    assert_eq!(run(async move { renewing.keep_alive(11).await }), Ok(None));
+    let client = store.clone();
+    assert_eq!(run(async move { client.keep_alive(11).await }), Ok(None));
 }
 
 #[test]
-fn who_ended_a_session_is_known_to_whoever_sees_its_keys_go() {
+fn kill_reason_is_readable_when_keys_are_deleted() {
     for fault in [None, Some(Fault::ReplyLost), Some(Fault::RequestLost)] {
         let store = Store::default();
         let root = Root::server();
         open(&store, 11, "").unwrap();
         hold(&store, "/_tenure/lock/a/h", 11);
+
         let mut tasks = Tasks::default();
-        let seen = {
-            let (store, root, from) = (store.clone(), root.clone(), store.revision() + 1);
+        let observer = {
+            let store = store.clone();
+            let root = root.clone();
+            let from = store.revision() + 1;
             tasks.start(async move {
                 let mut changes = store.watch(b"/_tenure/lock/a/h".to_vec(), Vec::new(), from).await.unwrap();
                 changes.next().await.unwrap();
@@ -128,41 +137,47 @@ fn who_ended_a_session_is_known_to_whoever_sees_its_keys_go() {
             })
         };
         tasks.settle();
+
         if let Some(fault) = fault {
             store.on_txn(0, fault);
         }
-        let killing = store.clone();
-        let word = Ended { session: 11, reason: "host is dead".into(), by: "ops".into(), ..Ended::default() };
-        let killed = run(async move { session::kill(&killing, &Root::server(), 99, &word).await });
+        let client = store.clone();
+        let record =
+            Ended { session: 11, reason: "host is dead".into(), by: "ops".into(), ..Ended::default() };
+        let killed = run(async move { session::kill(&client, &Root::server(), 99, &record).await });
         assert_eq!(killed, Ok(true));
+
         tasks.settle();
-        let ended = seen.done();
+        let ended = observer.done();
         assert_eq!((ended.how(), &*ended.reason, &*ended.by), (How::Killed, "host is dead", "ops"));
     }
 }
 
 #[test]
-fn the_first_word_about_an_end_stays_and_is_forgotten_in_time() {
+fn first_end_record_is_kept_until_its_ttl() {
     let store = Store::default();
     let root = Root::server();
     open(&store, 11, "").unwrap();
-    let acting = store.clone();
-    let (closed, again) = run(async move {
+
+    let client = store.clone();
+    let (closed, killed) = run(async move {
         let root = Root::server();
-        let closed = session::close(&acting, &root, 98, 11, 7).await;
-        let word = Ended { session: 11, reason: "too late".into(), ..Ended::default() };
-        (closed, session::kill(&acting, &root, 99, &word).await)
+        let closed = session::close(&client, &root, 98, 11, 7).await;
+        let record = Ended { session: 11, reason: "too late".into(), ..Ended::default() };
+        (closed, session::kill(&client, &root, 99, &record).await)
     });
-    assert_eq!((closed, again), (Ok(true), Ok(false)));
-    let how = |store: &Store| {
+    assert_eq!((closed, killed), (Ok(true), Ok(false)));
+
+    let end_reason = |store: &Store| {
         let store = store.clone();
         let root = root.clone();
         run(async move { session::ended(&store, &root, 11).await }).unwrap().map(|ended| ended.how())
     };
-    assert_eq!(how(&store), Some(How::Closed));
+    assert_eq!(end_reason(&store), Some(How::Closed));
+
     store.advance(session::ENDED_TTL_S as u64 * 1_000 + 1_000);
-    assert_eq!(how(&store), None);
-    assert_eq!((leases(&store), store.keys(b"").len()), (0, 0), "nothing is left behind");
+    assert_eq!(end_reason(&store), None);
+    assert_eq!((leases(&store), store.keys(b"").len()), (0, 0), "leases or keys were leaked");
 }
 
 #[test]
@@ -177,6 +192,7 @@ fn sessions_are_listed_in_pages() {
             run(async move { session::list(&store, &Root::server(), after, limit).await }).unwrap();
         (sessions.iter().map(|session| session.id).collect::<Vec<_>>(), next)
     };
+
     assert_eq!(page(0, 2), (vec![1, 2], 2));
     assert_eq!(page(2, 2), (vec![3, 0x1_0000_0000], 0x1_0000_0000));
     assert_eq!(page(0x1_0000_0000, 2), (vec![-1], 0));
@@ -184,11 +200,11 @@ fn sessions_are_listed_in_pages() {
 }
 
 #[test]
-fn what_a_key_is_to_a_session_is_read_off_it() {
+fn session_resource_is_parsed_from_key() {
     let root = Root::server();
-    let held = session::belonging(&root, root.key(&["lock", "jobs/nightly", "h", "1"]).into()).unwrap();
-    assert_eq!((&*held.kind, &*held.name), ("lock", "jobs/nightly"));
-    assert_eq!(held.role, ["h", "1"]);
+    let resource = session::belonging(&root, root.key(&["lock", "jobs/nightly", "h", "1"]).into()).unwrap();
+    assert_eq!((&*resource.kind, &*resource.name), ("lock", "jobs/nightly"));
+    assert_eq!(resource.role, ["h", "1"]);
     assert_eq!(session::belonging(&root, root.key(&["session", &session::hex(7)]).into()), None);
     assert_eq!(session::belonging(&root, "elsewhere".into()).unwrap().kind, "");
     assert_eq!(session::from_hex(&session::hex(-7)), Some(-7));

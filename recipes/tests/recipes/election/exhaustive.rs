@@ -13,7 +13,7 @@ use std::time::Instant;
 use prost::Message;
 use tenure_proto::etcdserverpb::TxnRequest;
 use tenure_proto::mvccpb::KeyValue;
-use tenure_proto::tenure::v1::campaign_event::Event as Told;
+use tenure_proto::tenure::v1::campaign_event::Event;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason as Cause};
 use tenure_proto::tenure::v1::{
@@ -28,21 +28,22 @@ use crate::support::explore::{Answer, Ask, Forgotten, Gated, Planted, Rules, Sce
 
 /// Returns the next event of a campaign, or `None` after the last one. While the client waits, its
 /// knowledge is reduced to the campaign's state.
-async fn next(store: &Gated, following: &mut Campaign<Gated>) -> Option<Told> {
+async fn next(store: &Gated, campaign: &mut Campaign<Gated>) -> Option<Event> {
     loop {
-        let told = {
-            let mut next = pin!(following.next());
+        let polled = {
+            let mut next = pin!(campaign.next());
             poll_fn(|context| match next.as_mut().poll(context) {
-                Poll::Ready(told) => Poll::Ready(Some(told.unwrap())),
+                Poll::Ready(polled) => Poll::Ready(Some(polled.unwrap())),
                 Poll::Pending if store.is_asking() => Poll::Pending,
                 Poll::Pending => Poll::Ready(None),
             })
             .await
         };
-        if let Some(told) = told {
-            return told.map(|(_, event)| event);
+        if let Some(polled) = polled {
+            return polled.map(|(_, event)| event);
         }
-        store.knows(&stands(&format!("{following:?}")));
+
+        store.knows(&stands(&format!("{campaign:?}")));
         let mut waited = false;
         poll_fn(|_| if std::mem::replace(&mut waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
@@ -50,35 +51,37 @@ async fn next(store: &Gated, following: &mut Campaign<Gated>) -> Option<Told> {
 
 /// Returns the campaign's state without its revision, so that it is equal for all revisions up to
 /// which no event was missed.
-fn stands(following: &str) -> String {
-    let (before, behind) = following.split_once(", revision: ").expect("a campaign has one");
-    format!("{before}{}", behind.trim_start_matches(|digit: char| digit.is_ascii_digit()))
+fn stands(debug: &str) -> String {
+    let (before, after) = debug.split_once(", revision: ").expect("a campaign prints its revision");
+    format!("{before}{}", after.trim_start_matches(|digit: char| digit.is_ascii_digit()))
 }
 
 /// Campaigns, leads and resigns. With `hands_over`, the client resigns only when it is asked to
 /// hand over, and names the requested successor.
 async fn take_a_term(store: Gated, request: CampaignRequest, hands_over: bool) {
-    store.knows(&"its wish");
+    store.knows(&"start");
     let elections = Elections::new(store.clone(), Root::server());
-    let mut following = match elections.campaign(&request).await {
+    let mut campaign = match elections.campaign(&request).await {
         Ok(campaign) => campaign,
         Err(Error::Refused(refusal)) if refusal.reason == Reason::SessionGone => return,
         Err(error) => panic!("{error}"),
     };
+
     let mut token = 0;
-    while let Some(event) = next(&store, &mut following).await {
+    while let Some(event) = next(&store, &mut campaign).await {
         let successor_id = match event {
-            Told::Elected(elected) => {
+            Event::Elected(elected) => {
                 token = elected.token;
                 String::new()
             }
-            Told::HandoverRequested(handover) => handover.to_candidate_id,
+            Event::HandoverRequested(handover) => handover.to_candidate_id,
             _ => continue,
         };
         if successor_id.is_empty() == hands_over {
             continue;
         }
-        store.knows(&(stands(&format!("{following:?}")), token, &successor_id));
+
+        store.knows(&(stands(&format!("{campaign:?}")), token, &successor_id));
         let request = ElectionResignRequest {
             name: NAME.into(),
             token,
@@ -93,22 +96,22 @@ async fn take_a_term(store: Gated, request: CampaignRequest, hands_over: bool) {
 /// not wait.
 async fn take_a_term_at_once(store: Gated, request: CampaignRequest) {
     let elections = Elections::new(store, Root::server());
-    let Ok(stood) = elections.stand(&request).await else { return };
-    let Some(guard) = stood.guard else { return };
+    let Ok(response) = elections.stand(&request).await else { return };
+    let Some(guard) = response.guard else { return };
     let request = ElectionResignRequest { name: NAME.into(), token: guard.token, ..Default::default() };
     elections.resign(&request).await.unwrap();
 }
 
 /// Settings of all explorations. Recipes change their behaviour at the eighth conflict in a row.
-fn rules(deaths_max: usize, whole_looks: bool) -> Rules {
+fn rules(max_expirations: usize, atomic_reads: bool) -> Rules {
     const TRIES_IN_ORDER: u32 = 8;
-    let tries_max = Some(TRIES_IN_ORDER);
-    let forgotten = Some(is_forgotten as Forgotten);
+    let max_conflicts = Some(TRIES_IN_ORDER);
+    let obsolete = Some(is_forgotten as Forgotten);
     Rules {
-        deaths_max,
-        whole_looks,
-        tries_max,
-        forgotten,
+        deaths_max: max_expirations,
+        whole_looks: atomic_reads,
+        tries_max: max_conflicts,
+        forgotten: obsolete,
         forgetful: true,
         minded: Some(is_minded),
         planted: None,
@@ -131,13 +134,13 @@ fn is_forgotten(kv: &KeyValue, has_ended: &dyn Fn(usize) -> bool) -> bool {
 /// depends on its own candidate, on terms and on switchovers, not on other candidates. The key of
 /// the latest term is ignored, because it is written together with the others.
 fn is_minded(kv: &KeyValue, client: usize) -> bool {
-    let has = |part: &[u8]| kv.key.windows(part.len()).any(|bytes| bytes == part);
-    let own = format!("/{:016x}", client + 1);
-    !has(b"/term/now") && (!has(b"/candidate/") || has(own.as_bytes()))
+    let contains = |part: &[u8]| kv.key.windows(part.len()).any(|bytes| bytes == part);
+    let session_segment = format!("/{:016x}", client + 1);
+    !contains(b"/term/now") && (!contains(b"/candidate/") || contains(session_segment.as_bytes()))
 }
 
-fn look_after(scene: &mut Scene) {
-    scene.reconciler(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
+fn look_after(state: &mut Scene) {
+    state.reconciler(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
 }
 
 /// Audits the changes of one step. Earlier changes were audited with earlier steps.
@@ -146,55 +149,57 @@ fn audit(before: &Scene, after: &Scene) {
     audit_since(&before.store.keys(), changes);
 }
 
-fn leader(scene: &Scene) -> ElectionLeaderResponse {
+fn leader(state: &Scene) -> ElectionLeaderResponse {
     let request = ElectionLeaderRequest { name: NAME.into(), detail: true };
-    scene.store.told(move |store| {
+    state.store.told(move |store| {
         let request = request.clone();
         async move { Elections::new(store, Root::server()).leader(&request).await.unwrap() }
     })
 }
 
 fn candidates(clients: i64, waiting: bool, rules: Rules) -> Scene {
-    let mut scene = Scene::new(rules);
+    let mut state = Scene::new(rules);
     for session in 1..=clients {
         // The last candidate is preferred, and is elected first if it arrives in time.
         let priority = i32::from(session == clients);
         let request = CampaignRequest { priority, ..campaign(&format!("c{session}"), session) };
         if waiting {
-            scene.client_of(session, move |store| take_a_term(store, request.clone(), false));
+            state.client_of(session, move |store| take_a_term(store, request.clone(), false));
         } else {
-            scene.client_of(session, move |store| take_a_term_at_once(store, request.clone()));
+            state.client_of(session, move |store| take_a_term_at_once(store, request.clone()));
         }
     }
-    look_after(&mut scene);
-    scene
+
+    look_after(&mut state);
+    state
 }
 
-fn check(scene: &Scene, over: bool, waiting: bool) {
-    if over {
-        let left = leader(scene);
-        let seen_to = if waiting { left.vacant } else { !left.vacant };
-        assert!(seen_to || left.candidates.is_empty(), "somebody is left");
+fn check(state: &Scene, is_final: bool, waiting: bool) {
+    if is_final {
+        let election = leader(state);
+        let settled = if waiting { election.vacant } else { !election.vacant };
+        assert!(settled || election.candidates.is_empty(), "a candidate is still waiting");
     }
 }
 
-fn every_order_of(clients: i64, waiting: bool, deaths_max: usize, whole_looks: bool) {
-    let scene = candidates(clients, waiting, rules(deaths_max, whole_looks));
-    let begun = Instant::now();
-    let explored = explore(scene, audit, |scene, over| check(scene, over, waiting));
+fn every_order_of(clients: i64, waiting: bool, max_expirations: usize, atomic_reads: bool) {
+    let state = candidates(clients, waiting, rules(max_expirations, atomic_reads));
+    let started = Instant::now();
+    let explored = explore(state, audit, |state, is_final| check(state, is_final, waiting));
     assert!(explored.ends > 0);
-    let what = if waiting { "who wait" } else { "who do not wait" };
-    let looks = if whole_looks { "whole" } else { "torn" };
-    let seconds = begun.elapsed().as_secs();
+
+    let mode = if waiting { "blocking" } else { "non-blocking" };
+    let reads = if atomic_reads { "atomic" } else { "interleaved" };
+    let seconds = started.elapsed().as_secs();
     eprintln!(
-        "{clients} candidates {what}, {deaths_max} ends of sessions, {looks} looks: {explored:?}, {seconds} s"
+        "{clients} {mode} candidates, {max_expirations} expirations, {reads} reads: {explored:?}, {seconds} s"
     );
 }
 
 /// Two candidates whose sessions may both end, and three whose sessions do not end. The long form
 /// adds three of which any one session may end.
 #[test]
-fn whoever_lives_gets_its_term() {
+fn every_live_candidate_is_eventually_elected() {
     every_order_of(2, true, 0, false);
     every_order_of(2, true, 2, true);
     every_order_of(3, false, 0, true);
@@ -207,8 +212,8 @@ fn whoever_lives_gets_its_term() {
 }
 
 /// Performs a transaction without its conditions, whatever has changed since the client's read.
-fn ignores_what_is_compared(store: &mut Shelf, ask: &Ask) -> Option<Answer> {
-    match ask {
+fn ignores_what_is_compared(store: &mut Shelf, request: &Ask) -> Option<Answer> {
+    match request {
         Ask::Txn(txn) => store.answer(&Ask::Txn(TxnRequest { compare: Vec::new(), ..txn.clone() })),
         other => store.answer(other),
     }
@@ -216,73 +221,77 @@ fn ignores_what_is_compared(store: &mut Shelf, ask: &Ask) -> Option<Answer> {
 
 /// Performs a transaction without the conditions that detect new candidates since the client's
 /// read.
-fn ignores_who_came_since(store: &mut Shelf, ask: &Ask) -> Option<Answer> {
-    let Ask::Txn(mut txn) = ask.clone() else { return store.answer(ask) };
+fn ignores_who_came_since(store: &mut Shelf, request: &Ask) -> Option<Answer> {
+    let Ask::Txn(mut txn) = request.clone() else { return store.answer(request) };
     txn.compare.retain(|compare| compare.range_end.is_empty());
     store.answer(&Ask::Txn(txn))
 }
 
 #[test]
-fn planted_mistakes_are_found() {
-    let with = |planted: Planted, deaths_max: usize| {
-        let rules = Rules { planted: Some(planted), ..rules(deaths_max, true) };
-        explore(candidates(2, true, rules), audit, |scene, over| check(scene, over, true))
+fn planted_bugs_are_detected() {
+    let explore_with = |planted: Planted, max_expirations: usize| {
+        let rules = Rules { planted: Some(planted), ..rules(max_expirations, true) };
+        explore(candidates(2, true, rules), audit, |state, is_final| check(state, is_final, true))
     };
-    finds("a holder key is put once", || with(ignores_what_is_compared, 0));
-    finds("was the best at revision", || with(ignores_who_came_since, 0));
+    finds("a holder key is put once", || explore_with(ignores_what_is_compared, 0));
+    finds("was the best at revision", || explore_with(ignores_who_came_since, 0));
 }
 
 /// Explores a switchover from the leader a to b, in which a hands over when asked. Meanwhile c
 /// becomes a candidate with a higher priority, and would hand over as well.
-fn every_order_of_a_switchover(deaths_max: usize, whole_looks: bool) {
-    let mut scene = Scene::new(Rules {
+fn every_order_of_a_switchover(max_expirations: usize, atomic_reads: bool) {
+    let mut state = Scene::new(Rules {
         forgotten: None,
         minded: None,
         forgetful: false,
-        ..rules(deaths_max, whole_looks)
+        ..rules(max_expirations, atomic_reads)
     });
     for session in 1..=3 {
-        scene.open(session);
+        state.open(session);
     }
     for (id, session) in [("a", 1), ("b", 2)] {
-        scene.prepare(move |store| async move {
+        state.prepare(move |store| async move {
             Elections::new(store, Root::server()).stand(&campaign(id, session)).await.unwrap()
         });
     }
-    scene.client(false, |store| take_a_term(store, campaign("a", 1), true));
+
+    state.client(false, |store| take_a_term(store, campaign("a", 1), true));
     let preferred = CampaignRequest { priority: 1, ..campaign("c", 3) };
-    scene.client(false, move |store| take_a_term(store, preferred.clone(), true));
-    look_after(&mut scene);
+    state.client(false, move |store| take_a_term(store, preferred.clone(), true));
+    look_after(&mut state);
+
     const OPERATOR: usize = 3;
-    scene.client(true, |store| async move {
-        let mut following =
-            Elections::new(store, Root::server()).transfer(&transfer("t", "b")).await.unwrap();
+    state.client(true, |store| async move {
+        let mut events = Elections::new(store, Root::server()).transfer(&transfer("t", "b")).await.unwrap();
         let mut last = None;
-        while let Some(event) = following.next().await.unwrap() {
+        while let Some(event) = events.next().await.unwrap() {
             last = Some(event);
         }
         last.expect("a switchover has an outcome")
     });
-    let begun = Instant::now();
-    let explored = explore(scene, audit, |scene, over| {
-        if over {
-            let outcome: TransferEvent = scene.outcome(OPERATOR).expect("the operator is told the outcome");
-            judge(scene, &outcome, deaths_max);
+
+    let started = Instant::now();
+    let explored = explore(state, audit, |state, is_final| {
+        if is_final {
+            let outcome: TransferEvent = state.outcome(OPERATOR).expect("the operator receives the outcome");
+            judge(state, &outcome, max_expirations);
         }
     });
     assert!(explored.ends > 0);
-    let looks = if whole_looks { "whole" } else { "torn" };
-    let seconds = begun.elapsed().as_secs();
-    eprintln!("a switchover, {deaths_max} ends of sessions, {looks} looks: {explored:?}, {seconds} s");
+
+    let reads = if atomic_reads { "atomic" } else { "interleaved" };
+    let seconds = started.elapsed().as_secs();
+    eprintln!("a switchover, {max_expirations} expirations, {reads} reads: {explored:?}, {seconds} s");
 }
 
-fn judge(scene: &Scene, outcome: &TransferEvent, deaths_max: usize) {
-    let history = scene.store.told(|store| async move {
+fn judge(state: &Scene, outcome: &TransferEvent, max_expirations: usize) {
+    let history = state.store.told(|store| async move {
         let request = ElectionHistoryRequest { name: NAME.into(), before_epoch: 0, limit: 1_000 };
         Elections::new(store, Root::server()).history(&request).await.unwrap().terms
     });
     let term = |epoch: i64| history.iter().find(|term| term.epoch == epoch).unwrap();
-    if deaths_max == 0 {
+
+    if max_expirations == 0 {
         assert_eq!((outcome.phase(), outcome.epoch), (Phase::Committed, 2));
     }
     match outcome.phase() {
@@ -292,7 +301,11 @@ fn judge(scene: &Scene, outcome: &TransferEvent, deaths_max: usize) {
             let old = term(outcome.epoch - 1);
             let new = term(outcome.epoch);
             assert_eq!((new.token, new.leader.as_ref().unwrap().id.as_str()), (outcome.token, "b"));
-            assert_eq!((old.end(), old.end_revision), (End::Transferred, new.token), "no vacancy between");
+            assert_eq!(
+                (old.end(), old.end_revision),
+                (End::Transferred, new.token),
+                "the switchover left a vacancy"
+            );
         }
         Phase::Forced => {
             let old = term(outcome.epoch - 1);
@@ -301,12 +314,12 @@ fn judge(scene: &Scene, outcome: &TransferEvent, deaths_max: usize) {
         }
         // The session of b has ended, or there was no leader at that moment.
         Phase::Aborted => assert!(matches!(outcome.reason(), Cause::TargetGone | Cause::NoLeader)),
-        other => panic!("{other:?} is no outcome"),
+        other => panic!("{other:?} is not a final phase"),
     }
 }
 
 #[test]
-fn no_third_wins_a_switchover_whoever_dies_and_when() {
+fn switchover_elects_only_its_target_in_any_order() {
     every_order_of_a_switchover(0, true);
     if std::env::var_os("TENURE_LONG").is_some() {
         every_order_of_a_switchover(1, true);

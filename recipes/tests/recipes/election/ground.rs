@@ -24,11 +24,11 @@ pub struct Ground {
 impl Ground {
     /// Creates a server with these sessions, each with a TTL of 10 s.
     pub fn with(sessions: impl IntoIterator<Item = i64>) -> Ground {
-        let ground = Ground::default();
+        let fixture = Ground::default();
         for session in sessions {
-            ground.open(session);
+            fixture.open(session);
         }
-        ground
+        fixture
     }
 
     pub fn elections(&self) -> Elections<Store> {
@@ -141,7 +141,7 @@ impl Ground {
 
     pub fn token(&self) -> i64 {
         let response = self.leader();
-        assert!(!response.vacant, "nobody leads");
+        assert!(!response.vacant, "the election has no leader");
         response.term.unwrap().token
     }
 
@@ -156,26 +156,28 @@ impl Ground {
 
     /// Returns the epoch, the leader's id and the end of each term.
     pub fn ends(&self) -> Vec<(i64, String, End)> {
-        let who = |term: &ElectionTerm| term.leader.as_ref().unwrap().id.clone();
-        self.history().iter().map(|term| (term.epoch, who(term), term.end())).collect()
+        let leader_id = |term: &ElectionTerm| term.leader.as_ref().unwrap().id.clone();
+        self.history().iter().map(|term| (term.epoch, leader_id(term), term.end())).collect()
     }
 
     /// Returns all events that an observer gets at this moment if it starts at `from_epoch`.
     pub fn observed(&self, from_epoch: i64) -> Vec<Event> {
         let elections = self.elections();
         let mut tasks = crate::support::Tasks::default();
-        let seen = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-        let told = seen.clone();
+        let events = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+        let sink = events.clone();
+
         tasks.start(async move {
             let request = ElectionObserveRequest { name: NAME.into(), from_epoch };
             let mut observation = elections.observe(&request).await.unwrap();
             loop {
                 let (_, event) = observation.next().await.unwrap();
-                told.lock().unwrap().push(event);
+                sink.lock().unwrap().push(event);
             }
         });
+
         tasks.settle();
-        seen.lock().unwrap().clone()
+        events.lock().unwrap().clone()
     }
 }
 
@@ -194,35 +196,40 @@ pub fn transfer(id: &str, to: &str) -> TransferRequest {
 
 /// Renders events as short strings, which tests can compare.
 pub fn words(events: &[Event]) -> Vec<String> {
-    let who = |term: &ElectionTerm| term.leader.as_ref().map_or(String::new(), |leader| leader.id.clone());
-    let word = |event: &Event| match event {
-        Event::Started(term) => format!("{} {} starts", term.epoch, who(term)),
-        Event::Ended(term) => format!("{} {} {}", term.epoch, who(term), term.end().as_str_name()),
-        Event::Proclaimed(said) => format!("{} says {}", said.epoch, said.value),
+    let leader_id =
+        |term: &ElectionTerm| term.leader.as_ref().map_or(String::new(), |leader| leader.id.clone());
+    let describe_event = |event: &Event| match event {
+        Event::Started(term) => format!("{} {} starts", term.epoch, leader_id(term)),
+        Event::Ended(term) => format!("{} {} {}", term.epoch, leader_id(term), term.end().as_str_name()),
+        Event::Proclaimed(proclamation) => format!("{} proclaims {}", proclamation.epoch, proclamation.value),
         Event::Vacant(vacant) => format!("{} vacant", vacant.epoch),
         Event::Gap(gap) => format!("gap {}-{}", gap.from, gap.to),
         Event::Progress(_) => "progress".to_owned(),
     };
-    events.iter().map(word).collect()
+    events.iter().map(describe_event).collect()
 }
 
 /// Checks the invariants of the election at every revision of its history.
 pub fn audit(store: &Store) {
     let watched = store.clone();
     let changes = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let kept = changes.clone();
+    let sink = changes.clone();
+
     let mut tasks = crate::support::Tasks::default();
     tasks.start(async move {
         let (from, to) = Root::server().below(&["election", NAME]);
         let mut watch = watched.watch(from, to, 1).await.unwrap();
         loop {
             let change = watch.next().await.unwrap();
-            kept.lock().unwrap().push(change);
+            sink.lock().unwrap().push(change);
         }
     });
     tasks.settle();
-    let mut present = Present::default();
-    changes.lock().unwrap().iter().for_each(|change| present.follow(change));
+
+    let mut state = Present::default();
+    for change in changes.lock().unwrap().iter() {
+        state.follow(change);
+    }
 }
 
 /// Checks the invariants for changes to the state `keys`. Everything before that state must have
@@ -230,8 +237,10 @@ pub fn audit(store: &Store) {
 pub fn audit_since(keys: &[KeyValue], changes: impl IntoIterator<Item = Change>) {
     let mut changes = changes.into_iter().peekable();
     if changes.peek().is_some() {
-        let mut present = Present::of(keys);
-        changes.for_each(|change| present.follow(&change));
+        let mut state = Present::of(keys);
+        for change in changes {
+            state.follow(&change);
+        }
     }
 }
 
@@ -258,33 +267,34 @@ impl Present {
     /// keys were deleted. For a leader recorded as lost, that was before the record was written;
     /// for any other, in the same revision.
     fn of(keys: &[KeyValue]) -> Present {
-        let mut present = Present::default();
+        let mut state = Present::default();
         for kv in keys {
             match &segments(&kv.key).iter().map(String::as_str).collect::<Vec<_>>()[..] {
                 ["term", "now"] => {
                     let term = ElectionTerm::decode(kv.value.clone()).unwrap();
                     let token = if term.token == 0 { kv.mod_revision } else { term.token };
-                    present.tokens.insert(term.epoch, token);
-                    present.gone.entry(term.epoch).or_insert(0);
+                    state.tokens.insert(term.epoch, token);
+                    state.gone.entry(term.epoch).or_insert(0);
                 }
                 ["term", "leader", epoch] => {
                     let epoch = epoch.parse().unwrap();
-                    present.tokens.insert(epoch, kv.create_revision);
-                    present.leaders.insert(epoch, kv.lease);
+                    state.tokens.insert(epoch, kv.create_revision);
+                    state.leaders.insert(epoch, kv.lease);
                 }
                 ["term", "past", epoch] => {
                     let term = ElectionTerm::decode(kv.value.clone()).unwrap();
                     let epoch = epoch.parse().unwrap();
                     let lost = term.end() == End::SessionExpired;
-                    present.tokens.insert(epoch, term.token);
-                    present.past.insert(epoch, (term.end(), kv.mod_revision));
-                    present.gone.insert(epoch, kv.mod_revision - i64::from(lost));
+                    state.tokens.insert(epoch, term.token);
+                    state.past.insert(epoch, (term.end(), kv.mod_revision));
+                    state.gone.insert(epoch, kv.mod_revision - i64::from(lost));
                 }
-                other => present.take(other, Some(kv), kv.mod_revision),
+                other => state.take(other, Some(kv), kv.mod_revision),
             }
         }
-        present.gone.retain(|epoch, _| !present.leaders.contains_key(epoch));
-        present
+
+        state.gone.retain(|epoch, _| !state.leaders.contains_key(epoch));
+        state
     }
 
     fn follow(&mut self, change: &Change) {
@@ -296,6 +306,7 @@ impl Present {
             let put = event.r#type() == EventType::Put;
             self.take(&segments, put.then_some(kv), change.revision);
         }
+
         self.check(change.revision);
         self.check_order(&before, change.revision);
     }
@@ -319,7 +330,7 @@ impl Present {
                 let epoch: i64 = epoch.parse().unwrap();
                 assert_eq!(term.epoch, epoch);
                 assert_ne!(term.end(), End::Running);
-                assert_eq!(Some(&term.token), self.tokens.get(&epoch), "the record knows the token");
+                assert_eq!(Some(&term.token), self.tokens.get(&epoch), "the record has the wrong token");
                 let ended = self.past.insert(epoch, (term.end(), revision));
                 assert_eq!(ended, None, "epoch {epoch} ended twice");
             }
@@ -345,10 +356,12 @@ impl Present {
         if named || before.handover {
             return;
         }
-        let order = |it: &&Candidate| (-it.priority, -it.rank, it.since_revision);
-        let best = before.candidates.values().filter(|it| !it.ineligible).min_by_key(order).unwrap();
-        let stays = self.candidates.keys().any(|(id, _)| *id == best.id);
-        assert!(!stays, "{} was the best at revision {revision} and was not elected", best.id);
+
+        let order = |candidate: &&Candidate| (-candidate.priority, -candidate.rank, candidate.since_revision);
+        let best =
+            before.candidates.values().filter(|candidate| !candidate.ineligible).min_by_key(order).unwrap();
+        let still_queued = self.candidates.keys().any(|(id, _)| *id == best.id);
+        assert!(!still_queued, "{} was the best at revision {revision} and was not elected", best.id);
     }
 
     fn check(&self, revision: i64) {
@@ -356,18 +369,24 @@ impl Present {
         let epochs: Vec<i64> = self.tokens.keys().copied().collect();
         assert_eq!(epochs, (1..=epochs.len() as i64).collect::<Vec<_>>(), "epochs count from 1");
         assert!(self.tokens.values().is_sorted(), "tokens rise with epochs");
+
         // Before a term begins, all earlier terms must have ended and been recorded.
         if let Some(last) = epochs.last() {
             assert!((1..*last).all(|epoch| self.past.contains_key(&epoch)), "revision {revision}");
         }
+
         for (epoch, (end, recorded)) in &self.past {
             // A leader's key is deleted in the revision that records the end of its term. Only if
             // its session was lost is the key deleted earlier.
             let lost = self.gone[epoch] < *recorded;
             assert_eq!(*end == End::SessionExpired, lost, "epoch {epoch} ended as {end:?}");
         }
+
         for epoch in self.leaders.keys() {
-            assert!(!self.past.contains_key(epoch), "epoch {epoch} is over and led at revision {revision}");
+            assert!(
+                !self.past.contains_key(epoch),
+                "epoch {epoch} has ended but has a leader at revision {revision}"
+            );
             assert_eq!(Some(epoch), epochs.last());
         }
     }

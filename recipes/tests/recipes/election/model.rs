@@ -46,16 +46,16 @@ enum Deed {
 }
 
 fn deeds() -> impl Strategy<Value = Deed> {
-    let who = 0..CLIENTS;
+    let client = 0..CLIENTS;
     prop_oneof![
-        4 => (who.clone(), 0..3, 0..3i64).prop_map(|(who, priority, rank)| Deed::Stand { who, priority, rank }),
-        1 => (who.clone(), 0..4i64).prop_map(|(who, rank)| Deed::Rank { who, rank }),
-        1 => who.clone().prop_map(|who| Deed::Withdraw { who }),
+        4 => (client.clone(), 0..3, 0..3i64).prop_map(|(client, priority, rank)| Deed::Stand { who: client, priority, rank }),
+        1 => (client.clone(), 0..4i64).prop_map(|(client, rank)| Deed::Rank { who: client, rank }),
+        1 => client.clone().prop_map(|client| Deed::Withdraw { who: client }),
         1 => Just(Deed::Proclaim),
-        2 => (proptest::option::of(who.clone()), any::<bool>()).prop_map(|(to, again)| Deed::Resign { to, again }),
+        2 => (proptest::option::of(client.clone()), any::<bool>()).prop_map(|(to, stand_again)| Deed::Resign { to, again: stand_again }),
         1 => Just(Deed::Depose),
-        2 => (who.clone(), any::<bool>()).prop_map(|(to, force)| Deed::Transfer { to, force }),
-        1 => who.prop_map(|who| Deed::Lose { who }),
+        2 => (client.clone(), any::<bool>()).prop_map(|(to, force)| Deed::Transfer { to, force }),
+        1 => client.prop_map(|client| Deed::Lose { who: client }),
         1 => Just(Deed::Wait),
     ]
 }
@@ -91,26 +91,26 @@ struct Reference {
 
 impl Reference {
     fn best(&self) -> Option<usize> {
-        let order = |it: &&Standing| (-it.priority, -it.rank, it.since);
-        self.queue.iter().min_by_key(order).map(|it| it.who)
+        let order = |candidate: &&Standing| (-candidate.priority, -candidate.rank, candidate.since);
+        self.queue.iter().min_by_key(order).map(|candidate| candidate.who)
     }
 
-    fn waits(&self, who: usize) -> bool {
-        self.queue.iter().any(|it| it.who == who)
+    fn waits(&self, client: usize) -> bool {
+        self.queue.iter().any(|candidate| candidate.who == client)
     }
 
     fn target(&self) -> Option<usize> {
         self.handover.map(|(to, _)| to).filter(|to| self.waits(*to) && !self.target_ended)
     }
 
-    fn enqueue(&mut self, who: usize, priority: i32, rank: i64) {
+    fn enqueue(&mut self, client: usize, priority: i32, rank: i64) {
         self.stood += 1;
-        self.queue.push(Standing { who, priority, rank, since: self.stood });
+        self.queue.push(Standing { who: client, priority, rank, since: self.stood });
     }
 
-    fn elect(&mut self, who: usize) {
-        let at = self.queue.iter().position(|it| it.who == who).unwrap();
-        self.leader = Some(self.queue.remove(at));
+    fn elect(&mut self, client: usize) {
+        let index = self.queue.iter().position(|candidate| candidate.who == client).unwrap();
+        self.leader = Some(self.queue.remove(index));
         self.epoch += 1;
         self.handover = None;
         self.proclaimed = 0;
@@ -124,47 +124,51 @@ impl Reference {
 
     fn settle(&mut self) {
         if self.leader.is_some() {
-            self.handover = self.handover.filter(|(to, _)| self.queue.iter().any(|it| it.who == *to));
+            self.handover =
+                self.handover.filter(|(to, _)| self.queue.iter().any(|candidate| candidate.who == *to));
         } else if !self.delayed {
             match self.target().or(self.best()) {
-                Some(who) => self.elect(who),
+                Some(client) => self.elect(client),
                 None => self.handover = None,
             }
         }
     }
 
-    fn take(&mut self, deed: &Deed) {
-        let leads = self.leader.as_ref().map(|leader| leader.who);
-        match *deed {
-            Deed::Stand { who, priority, rank } if leads != Some(who) && !self.waits(who) => {
-                self.enqueue(who, priority, rank);
+    fn take(&mut self, action: &Deed) {
+        let current = self.leader.as_ref().map(|leader| leader.who);
+        match *action {
+            Deed::Stand { who: client, priority, rank } if current != Some(client) && !self.waits(client) => {
+                self.enqueue(client, priority, rank);
             }
-            Deed::Rank { who, rank } => {
-                for it in self.queue.iter_mut().filter(|it| it.who == who) {
-                    it.rank = rank;
+            Deed::Rank { who: client, rank } => {
+                for candidate in self.queue.iter_mut().filter(|candidate| candidate.who == client) {
+                    candidate.rank = rank;
                 }
             }
-            Deed::Withdraw { who } if leads == Some(who) => self.resign(None, false),
-            Deed::Withdraw { who } => self.queue.retain(|it| it.who != who),
-            Deed::Proclaim if leads.is_some() => self.proclaimed += 1,
-            Deed::Resign { to, again } if leads.is_some() => self.resign(to, again),
-            Deed::Depose if leads.is_some() => self.depose(),
+            Deed::Withdraw { who: client } if current == Some(client) => self.resign(None, false),
+            Deed::Withdraw { who: client } => self.queue.retain(|candidate| candidate.who != client),
+            Deed::Proclaim if current.is_some() => self.proclaimed += 1,
+            Deed::Resign { to, again: stand_again } if current.is_some() => self.resign(to, stand_again),
+            Deed::Depose if current.is_some() => self.depose(),
             Deed::Transfer { to, force }
-                if leads.is_some_and(|leader| leader != to) && self.waits(to) && self.handover.is_none() =>
+                if current.is_some_and(|leader| leader != to)
+                    && self.waits(to)
+                    && self.handover.is_none() =>
             {
-                (self.handover, self.target_ended) = (Some((to, force)), false);
+                self.handover = Some((to, force));
+                self.target_ended = false;
             }
-            Deed::Lose { who } => {
-                self.target_ended |= self.handover.is_some_and(|(to, _)| to == who);
-                self.queue.retain(|it| it.who != who);
-                if leads == Some(who) {
+            Deed::Lose { who: client } => {
+                self.target_ended |= self.handover.is_some_and(|(to, _)| to == client);
+                self.queue.retain(|candidate| candidate.who != client);
+                if current == Some(client) {
                     self.end(End::SessionExpired);
                     self.delayed = self.lock_delay;
                 }
             }
             Deed::Wait if self.delayed => self.delayed = false,
             // A switchover ends at its deadline: it is aborted, or forced by deposing the leader.
-            Deed::Wait if leads.is_some() => {
+            Deed::Wait if current.is_some() => {
                 let handover = self.handover.take();
                 if handover.is_some_and(|(_, force)| force) {
                     self.handover = handover;
@@ -173,10 +177,11 @@ impl Reference {
             }
             _ => {}
         }
+
         self.settle();
     }
 
-    fn resign(&mut self, to: Option<usize>, again: bool) {
+    fn resign(&mut self, to: Option<usize>, stand_again: bool) {
         let by_name = to.is_some() || self.handover.is_some();
         let chosen = match to {
             Some(to) => Some(to).filter(|to| self.waits(*to)),
@@ -186,11 +191,12 @@ impl Reference {
         if by_name && chosen.is_none() {
             return;
         }
+
         let leader = self.end(if by_name { End::Transferred } else { End::Resigned });
-        if let Some(who) = chosen {
-            self.elect(who);
+        if let Some(client) = chosen {
+            self.elect(client);
         }
-        if again {
+        if stand_again {
             self.enqueue(leader.who, leader.priority, leader.rank);
         }
     }
@@ -214,12 +220,12 @@ fn insist<T: 'static>(mut call: impl AsyncFnMut() -> Result<T, Error> + 'static)
     run(async move {
         for _ in 0..20 {
             match call().await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(Error::Failed(Failure::Unknown(_) | Failure::Unavailable(_))) => {}
                 Err(error) => panic!("{error}"),
             }
         }
-        panic!("no answer")
+        panic!("no response after 20 attempts")
     })
 }
 
@@ -233,33 +239,35 @@ impl Clients {
         response.term.filter(|_| !response.vacant).map(|term| term.token)
     }
 
-    fn take(&mut self, deed: &Deed, fault: Option<(usize, Fault)>) {
+    fn take(&mut self, action: &Deed, fault: Option<(usize, Fault)>) {
         self.used += 1;
         let token = self.token().unwrap_or(1);
-        if let Some((behind, fault)) = fault {
-            self.ground.store.on_txn(behind, fault);
+        if let Some((skip, fault)) = fault {
+            self.ground.store.on_txn(skip, fault);
         }
+
         let elections = self.elections();
         let name = || NAME.to_owned();
-        match *deed {
-            Deed::Stand { who, priority, rank } => {
-                let request = CampaignRequest { priority, rank, ..campaign(&id(who), self.sessions[who]) };
+        match *action {
+            Deed::Stand { who: client, priority, rank } => {
+                let request =
+                    CampaignRequest { priority, rank, ..campaign(&id(client), self.sessions[client]) };
                 insist(async move || elections.stand(&request).await.map(drop));
             }
-            Deed::Rank { who, rank } => {
+            Deed::Rank { who: client, rank } => {
                 let request = UpdateCandidateRequest {
                     name: name(),
-                    session_id: self.sessions[who],
-                    candidate_id: id(who),
+                    session_id: self.sessions[client],
+                    candidate_id: id(client),
                     seq: self.used,
                     rank: Some(rank),
                     ..Default::default()
                 };
                 insist(async move || elections.update_candidate(&request).await.map(drop));
             }
-            Deed::Withdraw { who } => {
-                let session_id = self.sessions[who];
-                let candidate_id = id(who);
+            Deed::Withdraw { who: client } => {
+                let session_id = self.sessions[client];
+                let candidate_id = id(client);
                 let request = WithdrawRequest { name: name(), session_id, candidate_id };
                 insist(async move || elections.withdraw(&request).await.map(drop));
             }
@@ -268,13 +276,13 @@ impl Clients {
                 let request = ElectionProclaimRequest { name: name(), token, seq: self.used, value };
                 insist(async move || elections.proclaim(&request).await.map(drop));
             }
-            Deed::Resign { to, again } => {
+            Deed::Resign { to, again: stand_again } => {
                 let successor_id = to.map(id).unwrap_or_default();
                 let request = ElectionResignRequest {
                     name: name(),
                     token,
                     successor_id,
-                    stand_again: again,
+                    stand_again,
                     ..Default::default()
                 };
                 insist(async move || elections.resign(&request).await.map(drop));
@@ -288,37 +296,44 @@ impl Clients {
                 let request = TransferRequest { force, deadline_s: 5, ..transfer(&transfer_id, &id(to)) };
                 insist(async move || elections.transfer(&request).await.map(drop));
             }
-            Deed::Lose { who } => {
-                self.ground.store.expire(self.sessions[who]);
-                self.sessions[who] = 100 + self.used;
-                self.ground.open(self.sessions[who]);
+            Deed::Lose { who: client } => {
+                self.ground.store.expire(self.sessions[client]);
+                self.sessions[client] = 100 + self.used;
+                self.ground.open(self.sessions[client]);
             }
             Deed::Wait => self.ground.pass(10, &self.sessions),
         }
+
         self.ground.store.no_faults();
         self.ground.help();
     }
 }
 
-fn id(who: usize) -> String {
-    format!("c{who}")
+fn id(client: usize) -> String {
+    format!("c{client}")
 }
 
 fn agree(reference: &Reference, clients: &Clients) {
     let response = clients.ground.leader();
-    let leads = response.term.as_ref().filter(|_| !response.vacant);
-    let leads = leads.map(|term| (term.epoch, term.leader.as_ref().unwrap().id.clone()));
+    let actual = response.term.as_ref().filter(|_| !response.vacant);
+    let actual = actual.map(|term| (term.epoch, term.leader.as_ref().unwrap().id.clone()));
     let expected = reference.leader.as_ref().map(|leader| (reference.epoch as i64, id(leader.who)));
-    assert_eq!(leads, expected);
-    let queue: Vec<String> = response.candidates.iter().map(|it| it.id.clone()).collect();
+    assert_eq!(actual, expected);
+
+    let queue: Vec<String> = response.candidates.iter().map(|candidate| candidate.id.clone()).collect();
     let mut expected = reference.queue.clone();
-    expected.sort_by_key(|it| (-it.priority, -it.rank, it.since));
-    assert_eq!(queue, expected.iter().map(|it| id(it.who)).collect::<Vec<_>>());
-    let over: Vec<(String, End)> = (clients.ground.ends().into_iter())
+    expected.sort_by_key(|candidate| (-candidate.priority, -candidate.rank, candidate.since));
+    assert_eq!(queue, expected.iter().map(|candidate| id(candidate.who)).collect::<Vec<_>>());
+
+    let past_terms: Vec<(String, End)> = (clients.ground.ends().into_iter())
         .filter(|(.., end)| *end != End::Running)
-        .map(|(_, who, end)| (who, end))
+        .map(|(_, client, end)| (client, end))
         .collect();
-    assert_eq!(over, reference.ends.iter().map(|(who, end)| (id(*who), *end)).collect::<Vec<_>>());
+    assert_eq!(
+        past_terms,
+        reference.ends.iter().map(|(client, end)| (id(*client), *end)).collect::<Vec<_>>()
+    );
+
     let handover = response.handover.map(|handover| (handover.to_candidate_id, handover.force));
     assert_eq!(handover, reference.handover.map(|(to, force)| (id(to), force)));
 }
@@ -327,18 +342,19 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn elections_do_what_the_plain_reference_does_whatever_is_lost_on_the_way(
+    fn elections_match_model_despite_lost_messages(
         lock_delay: bool,
         steps in proptest::collection::vec((deeds(), faults()), 1..40),
     ) {
-        let ground = Ground::with(1..=CLIENTS as i64);
+        let fixture = Ground::with(1..=CLIENTS as i64);
         let lock_delay_s = if lock_delay { 3 } else { 0 };
-        ground.policy(ElectionPolicy { lock_delay_s, ..Default::default() });
-        let mut clients = Clients { ground, sessions: [1, 2, 3, 4], used: 0 };
+        fixture.policy(ElectionPolicy { lock_delay_s, ..Default::default() });
+        let mut clients = Clients { ground: fixture, sessions: [1, 2, 3, 4], used: 0 };
         let mut reference = Reference { lock_delay, ..Reference::default() };
-        for (deed, fault) in &steps {
-            clients.take(deed, *fault);
-            reference.take(deed);
+
+        for (action, fault) in &steps {
+            clients.take(action, *fault);
+            reference.take(action);
             agree(&reference, &clients);
         }
         audit(&clients.ground.store);

@@ -26,13 +26,13 @@ struct Choices {
 }
 
 impl Choices {
-    fn choose(&mut self, of: usize) -> usize {
+    fn choose(&mut self, options: usize) -> usize {
         if self.at == self.made.len() {
             self.made.push(0);
-            self.of.push(of);
+            self.of.push(options);
         }
         self.at += 1;
-        assert_eq!(self.of[self.at - 1], of, "a run repeats up to the choice that is new");
+        assert_eq!(self.of[self.at - 1], options, "the run is not deterministic");
         self.made[self.at - 1]
     }
 
@@ -40,10 +40,10 @@ impl Choices {
     /// if there is none.
     fn next(&mut self) -> bool {
         self.at = 0;
-        while let (Some(made), Some(of)) = (self.made.pop(), self.of.pop()) {
-            if made + 1 < of {
+        while let (Some(made), Some(options)) = (self.made.pop(), self.of.pop()) {
+            if made + 1 < options {
                 self.made.push(made + 1);
-                self.of.push(of);
+                self.of.push(options);
                 return true;
             }
         }
@@ -56,23 +56,28 @@ impl Choices {
 fn explore(
     interruptions: usize,
     sessions: &[i64],
-    begin: impl Fn() -> Run,
-    judge: impl Fn(&Ground, Vec<Vec<TransferEvent>>),
+    setup: impl Fn() -> Run,
+    check: impl Fn(&Ground, Vec<Vec<TransferEvent>>),
 ) -> usize {
     let mut choices = Choices::default();
     let mut runs = 0;
     loop {
-        let mut run = begin();
-        let mut left = interruptions;
+        let mut run = setup();
+        let mut remaining = interruptions;
         let mut alive = sessions.to_vec();
         let mut current = 0;
+
         while let Some(running) = unfinished(&run, current) {
-            let others: Vec<usize> =
-                (0..run.clients.len()).filter(|at| *at != running && !run.clients[*at].is_done()).collect();
-            let options = if left == 0 { 1 } else { 1 + others.len() + alive.len() };
+            // Choice 0 continues the running client. The next ones switch to another client, and
+            // the last ones expire a session.
+            let others: Vec<usize> = (0..run.clients.len())
+                .filter(|index| *index != running && !run.clients[*index].is_done())
+                .collect();
+            let options = if remaining == 0 { 1 } else { 1 + others.len() + alive.len() };
             let choice = choices.choose(options);
-            left -= usize::from(choice > 0);
+            remaining -= usize::from(choice > 0);
             current = running;
+
             if choice > others.len() {
                 run.ground.store.expire(alive.remove(choice - 1 - others.len()));
                 continue;
@@ -82,12 +87,17 @@ fn explore(
             }
             run.tasks.step(&run.clients[current]);
         }
+
         // Completes due transitions, as the reconciler does after all clients have ended.
         run.ground.help();
         audit(&run.ground.store);
         let response = run.ground.leader();
-        assert!(!response.vacant || response.candidates.is_empty(), "somebody waits and nobody leads");
-        judge(&run.ground, run.clients.iter().map(|client| client.result().unwrap_or_default()).collect());
+        assert!(
+            !response.vacant || response.candidates.is_empty(),
+            "a candidate waits although there is no leader"
+        );
+        check(&run.ground, run.clients.iter().map(|client| client.result().unwrap_or_default()).collect());
+
         runs += 1;
         if !choices.next() {
             return runs;
@@ -97,7 +107,7 @@ fn explore(
 
 fn unfinished(run: &Run, current: usize) -> Option<usize> {
     let count = run.clients.len();
-    (current..count).chain(0..current).find(|at| !run.clients[*at].is_done())
+    (current..count).chain(0..current).find(|index| !run.clients[*index].is_done())
 }
 
 async fn stand(elections: Elections<Slow>, request: CampaignRequest) -> Vec<TransferEvent> {
@@ -111,8 +121,8 @@ fn preferred(id: &str, session: i64) -> CampaignRequest {
 }
 
 async fn stand_and_resign(elections: Elections<Slow>, id: &'static str, session: i64) -> Vec<TransferEvent> {
-    if let Ok(stood) = elections.stand(&preferred(id, session)).await
-        && let Some(guard) = stood.guard
+    if let Ok(response) = elections.stand(&preferred(id, session)).await
+        && let Some(guard) = response.guard
     {
         let request = ElectionResignRequest {
             name: NAME.into(),
@@ -126,40 +136,42 @@ async fn stand_and_resign(elections: Elections<Slow>, id: &'static str, session:
 }
 
 #[test]
-fn whoever_interrupts_whom_there_is_one_leader_and_nobody_waits_in_vain() {
-    let begin = || {
-        let ground = Ground::with([1, 2, 3]);
-        let elections = Elections::new(Slow(ground.store.clone()), Root::server());
+fn concurrent_campaigns_elect_exactly_one_leader() {
+    let setup = || {
+        let fixture = Ground::with([1, 2, 3]);
+        let elections = Elections::new(Slow(fixture.store.clone()), Root::server());
         let mut tasks = Tasks::default();
         let clients = vec![
             tasks.start(stand_and_resign(elections.clone(), "a", 1)),
             tasks.start(stand(elections.clone(), campaign("b", 2))),
             tasks.start(stand_and_resign(elections, "c", 3)),
         ];
-        Run { ground, tasks, clients }
+        Run { ground: fixture, tasks, clients }
     };
-    let runs = explore(2, &[1, 2, 3], begin, |_, _| {});
+
+    let runs = explore(2, &[1, 2, 3], setup, |_, _| {});
     assert!(runs > 500, "{runs}");
 }
 
 #[test]
-fn whoever_interrupts_a_switchover_no_third_wins_it() {
-    let begin = || {
-        let ground = Ground::with([1, 2, 3]);
-        ground.stand("a", 1);
-        ground.stand("b", 2);
-        let token = ground.token();
-        let slow = Slow(ground.store.clone());
+fn interrupted_switchover_elects_only_its_target() {
+    let setup = || {
+        let fixture = Ground::with([1, 2, 3]);
+        fixture.stand("a", 1);
+        fixture.stand("b", 2);
+        let token = fixture.token();
+
+        let slow = Slow(fixture.store.clone());
         let elections = Elections::new(slow.clone(), Root::server());
         let mut tasks = Tasks::default();
         let operator = elections.clone();
         let leader = elections.clone();
         let clients = vec![
             tasks.start(async move {
-                let Ok(mut following) = operator.transfer(&transfer("t", "b")).await else {
+                let Ok(mut stream) = operator.transfer(&transfer("t", "b")).await else {
                     return Vec::new();
                 };
-                vec![following.next().await.unwrap().unwrap()]
+                vec![stream.next().await.unwrap().unwrap()]
             }),
             tasks.start(async move {
                 let request = ElectionResignRequest { name: NAME.into(), token, ..Default::default() };
@@ -172,34 +184,41 @@ fn whoever_interrupts_a_switchover_no_third_wins_it() {
                 Vec::new()
             }),
         ];
-        Run { ground, tasks, clients }
+        Run { ground: fixture, tasks, clients }
     };
-    let judge = |ground: &Ground, told: Vec<Vec<TransferEvent>>| {
-        let requested = told[0].iter().any(|event| event.phase() == Phase::Requested);
-        let outcome = ground.transfer(transfer("t", "b"));
+
+    let check = |fixture: &Ground, events: Vec<Vec<TransferEvent>>| {
+        let requested = events[0].iter().any(|event| event.phase() == Phase::Requested);
+        let outcome = fixture.transfer(transfer("t", "b"));
         if requested && outcome.phase() == Phase::Committed {
-            let second = &ground.history()[1];
+            let second = &fixture.history()[1];
             assert_eq!((second.epoch, second.leader.as_ref().unwrap().id.as_str()), (2, "b"));
         }
-        if requested && ground.leads().is_some_and(|(epoch, id)| epoch == 2 && id == "b") {
+        if requested && fixture.leads().is_some_and(|(epoch, id)| epoch == 2 && id == "b") {
             assert_ne!(outcome.phase(), Phase::Aborted, "b leads");
         }
-        if requested && ground.leads().is_some_and(|(epoch, id)| epoch == 2 && id == "c") {
-            assert_eq!(outcome.phase(), Phase::Aborted, "c may lead only once it is said that b does not");
+        if requested && fixture.leads().is_some_and(|(epoch, id)| epoch == 2 && id == "c") {
+            assert_eq!(
+                outcome.phase(),
+                Phase::Aborted,
+                "c was elected although the switchover was not aborted"
+            );
         }
     };
-    let runs = explore(2, &[1, 2, 3], begin, judge);
+
+    let runs = explore(2, &[1, 2, 3], setup, check);
     assert!(runs > 500, "{runs}");
 }
 
 #[test]
-fn whoever_withdraws_and_is_told_so_does_not_lead_afterwards() {
-    let begin = || {
-        let ground = Ground::with([1, 2, 3]);
-        ground.stand("a", 1);
-        ground.stand("b", 2);
-        let token = ground.token();
-        let elections = Elections::new(Slow(ground.store.clone()), Root::server());
+fn withdrawn_candidate_is_never_elected() {
+    let setup = || {
+        let fixture = Ground::with([1, 2, 3]);
+        fixture.stand("a", 1);
+        fixture.stand("b", 2);
+        let token = fixture.token();
+
+        let elections = Elections::new(Slow(fixture.store.clone()), Root::server());
         let mut tasks = Tasks::default();
         let leader = elections.clone();
         let leaving = elections.clone();
@@ -216,9 +235,10 @@ fn whoever_withdraws_and_is_told_so_does_not_lead_afterwards() {
             }),
             tasks.start(stand(elections, preferred("c", 3))),
         ];
-        Run { ground, tasks, clients }
+        Run { ground: fixture, tasks, clients }
     };
-    let judge = |ground: &Ground, _| assert!(ground.leads().is_none_or(|(_, id)| id != "b"));
-    let runs = explore(2, &[1, 2, 3], begin, judge);
+
+    let check = |fixture: &Ground, _| assert!(fixture.leads().is_none_or(|(_, id)| id != "b"));
+    let runs = explore(2, &[1, 2, 3], setup, check);
     assert!(runs > 500, "{runs}");
 }

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use tenure_proto::tenure::v1::campaign_event::Event as Told;
+use tenure_proto::tenure::v1::campaign_event::Event as CampaignUpdate;
 use tenure_proto::tenure::v1::election_event::Event;
 use tenure_proto::tenure::v1::election_resign_response::Outcome as Resigned;
 use tenure_proto::tenure::v1::election_term::End;
@@ -14,15 +14,15 @@ use super::ground::{Ground, NAME, audit, campaign, transfer};
 use crate::support::Tasks;
 
 /// Leads when elected, hands over when asked, and becomes a candidate again.
-async fn candidate(ground: Ground, id: &'static str, session: i64) {
-    let elections = ground.elections();
+async fn candidate(fixture: Ground, id: &'static str, session: i64) {
+    let elections = fixture.elections();
     loop {
         let mut campaign = elections.campaign(&campaign(id, session)).await.unwrap();
         let mut token = 0;
         while let Some((_, event)) = campaign.next().await.unwrap() {
             match event {
-                Told::Elected(elected) => token = elected.token,
-                Told::HandoverRequested(handover) => {
+                CampaignUpdate::Elected(elected) => token = elected.token,
+                CampaignUpdate::HandoverRequested(handover) => {
                     let request = ElectionResignRequest {
                         name: NAME.into(),
                         token,
@@ -39,57 +39,60 @@ async fn candidate(ground: Ground, id: &'static str, session: i64) {
     }
 }
 
-async fn observe(ground: Ground, told: Arc<Mutex<Vec<Event>>>) {
+async fn observe(fixture: Ground, events: Arc<Mutex<Vec<Event>>>) {
     let request = ElectionObserveRequest { name: NAME.into(), from_epoch: 1 };
-    let mut observation = ground.elections().observe(&request).await.unwrap();
+    let mut observation = fixture.elections().observe(&request).await.unwrap();
     loop {
         let (_, event) = observation.next().await.unwrap();
-        told.lock().unwrap().push(event);
+        events.lock().unwrap().push(event);
     }
 }
 
 #[test]
-fn a_thousand_switchovers_have_no_vacancy_and_no_third_winner() {
+fn repeated_switchovers_leave_no_vacancy() {
     const TIMES: i64 = 1_000;
-    let ground = Ground::with([1, 2, 3]);
+    let fixture = Ground::with([1, 2, 3]);
     let mut tasks = Tasks::default();
     let observers: Vec<Arc<Mutex<Vec<Event>>>> = (0..3).map(|_| Arc::default()).collect();
     for (id, session) in [("a", 1), ("b", 2), ("c", 3)] {
-        tasks.start(candidate(ground.clone(), id, session));
+        tasks.start(candidate(fixture.clone(), id, session));
     }
     tasks.settle();
-    for told in &observers {
-        tasks.start(observe(ground.clone(), told.clone()));
+    for events in &observers {
+        tasks.start(observe(fixture.clone(), events.clone()));
     }
-    let operating = ground.clone();
+
+    let client = fixture.clone();
     let operator = tasks.start(async move {
-        let mut leads = vec!["a"];
+        let mut leaders = vec!["a"];
         for number in 0..TIMES {
             let others: Vec<&str> =
-                ["a", "b", "c"].into_iter().filter(|id| leads.last() != Some(id)).collect();
+                ["a", "b", "c"].into_iter().filter(|id| leaders.last() != Some(id)).collect();
             // Varies the order of the successors.
             let to = others[usize::try_from(number * number / 3 % 2).unwrap()];
             let request = transfer(&format!("t{number}"), to);
-            let mut following = operating.elections().transfer(&request).await.unwrap();
+            let mut stream = client.elections().transfer(&request).await.unwrap();
+
             let mut phases = Vec::new();
-            while let Some(event) = following.next().await.unwrap() {
+            while let Some(event) = stream.next().await.unwrap() {
                 phases.push(event.phase());
                 if event.phase() == Phase::Committed {
                     assert_eq!(event.epoch, number + 2);
                 }
             }
             assert_eq!(phases, [Phase::Requested, Phase::Committed], "switchover {number} to {to}");
-            leads.push(to);
+            leaders.push(to);
         }
-        leads
+        leaders
     });
     tasks.settle();
-    let leads = operator.done();
-    for told in &observers {
-        let told = told.lock().unwrap();
-        let mut expected = leads.iter().zip(1..);
+
+    let leaders = operator.done();
+    for events in &observers {
+        let events = events.lock().unwrap();
+        let mut expected = leaders.iter().zip(1..);
         let mut running = None;
-        for event in told.iter() {
+        for event in events.iter() {
             match event {
                 Event::Started(term) => {
                     let (leader, epoch) = expected.next().unwrap();
@@ -100,20 +103,20 @@ fn a_thousand_switchovers_have_no_vacancy_and_no_third_winner() {
                     assert_eq!(running.take(), Some(term.epoch));
                     assert_eq!(term.end(), End::Transferred);
                 }
-                other => panic!("no switchover tells this: {other:?}"),
+                other => panic!("unexpected event during a switchover: {other:?}"),
             }
         }
-        assert!(expected.next().is_none(), "every term was told");
+        assert!(expected.next().is_none(), "the observer missed a term");
     }
-    audit(&ground.store);
+    audit(&fixture.store);
 }
 
 fn three() -> Ground {
-    let ground = Ground::with([1, 2, 3]);
+    let fixture = Ground::with([1, 2, 3]);
     for (id, session) in [("a", 1), ("b", 2), ("c", 3)] {
-        ground.stand(id, session);
+        fixture.stand(id, session);
     }
-    ground
+    fixture
 }
 
 fn outcome(event: &TransferEvent) -> (Phase, Reason) {
@@ -121,144 +124,167 @@ fn outcome(event: &TransferEvent) -> (Phase, Reason) {
 }
 
 #[test]
-fn a_deadline_that_is_missed_leaves_the_leader_where_it_is() {
-    let ground = three();
-    let order = TransferRequest { deadline_s: 5, ..transfer("t", "c") };
-    assert_eq!(outcome(&ground.transfer(order.clone())), (Phase::Requested, Reason::None));
-    assert_eq!(outcome(&ground.transfer(order.clone())), (Phase::Requested, Reason::None), "attached again");
-    assert_eq!(ground.transfer(transfer("other", "b")).reason(), Reason::Busy);
-    ground.pass(7, &[1, 2, 3]);
-    ground.help();
-    assert_eq!(ground.leads(), Some((1, "a".into())));
-    assert_eq!(outcome(&ground.transfer(order)), (Phase::Aborted, Reason::Deadline));
+fn missed_deadline_keeps_current_leader() {
+    let fixture = three();
+    let switchover = TransferRequest { deadline_s: 5, ..transfer("t", "c") };
+    assert_eq!(outcome(&fixture.transfer(switchover.clone())), (Phase::Requested, Reason::None));
+    assert_eq!(
+        outcome(&fixture.transfer(switchover.clone())),
+        (Phase::Requested, Reason::None),
+        "a retry joins the same transfer"
+    );
+    assert_eq!(fixture.transfer(transfer("other", "b")).reason(), Reason::Busy);
+
+    fixture.pass(7, &[1, 2, 3]);
+    fixture.help();
+    assert_eq!(fixture.leads(), Some((1, "a".into())));
+    assert_eq!(outcome(&fixture.transfer(switchover)), (Phase::Aborted, Reason::Deadline));
+
     // A leader that answers late cannot hand over to the wrong candidate, because it names its
     // successor.
-    assert_eq!(ground.resign_to(ground.token(), "c").outcome(), Resigned::Resigned);
-    assert_eq!(ground.leads(), Some((2, "c".into())));
+    assert_eq!(fixture.resign_to(fixture.token(), "c").outcome(), Resigned::Resigned);
+    assert_eq!(fixture.leads(), Some((2, "c".into())));
 }
 
 #[test]
-fn by_force_the_leader_is_deposed_at_the_deadline_and_only_the_target_follows() {
+fn forced_switchover_deposes_leader_at_deadline() {
     for lock_delay_s in [0, 10] {
-        let ground = three();
-        ground.policy(ElectionPolicy { lock_delay_s, ..Default::default() });
-        let order = TransferRequest { deadline_s: 5, force: true, ..transfer("t", "c") };
-        ground.transfer(order.clone());
-        ground.pass(7, &[1, 2, 3]);
-        ground.help();
+        let fixture = three();
+        fixture.policy(ElectionPolicy { lock_delay_s, ..Default::default() });
+        let switchover = TransferRequest { deadline_s: 5, force: true, ..transfer("t", "c") };
+        fixture.transfer(switchover.clone());
+
+        fixture.pass(7, &[1, 2, 3]);
+        fixture.help();
         if lock_delay_s > 0 {
-            assert_eq!(ground.leads(), None);
-            ground.pass(12, &[1, 2, 3]);
-            ground.help();
+            assert_eq!(fixture.leads(), None);
+            fixture.pass(12, &[1, 2, 3]);
+            fixture.help();
         }
-        assert_eq!(ground.leads(), Some((2, "c".into())));
-        let event = ground.transfer(order);
+
+        assert_eq!(fixture.leads(), Some((2, "c".into())));
+        let event = fixture.transfer(switchover);
         assert_eq!(
             (outcome(&event), event.epoch, event.token),
-            ((Phase::Forced, Reason::None), 2, ground.token())
+            ((Phase::Forced, Reason::None), 2, fixture.token())
         );
-        assert_eq!(ground.history()[0].end(), End::Deposed);
-        audit(&ground.store);
+        assert_eq!(fixture.history()[0].end(), End::Deposed);
+        audit(&fixture.store);
     }
 }
 
 #[test]
-fn without_its_target_a_switchover_is_over_and_the_leader_stays() {
-    let ground = three();
-    assert_eq!(ground.transfer(transfer("nobody", "d")).reason(), Reason::TargetGone);
-    ground.transfer(transfer("t", "c"));
-    let token = ground.token();
-    ground.store.expire(3);
+fn switchover_aborts_when_target_is_gone() {
+    let fixture = three();
+    assert_eq!(fixture.transfer(transfer("nobody", "d")).reason(), Reason::TargetGone);
+
+    fixture.transfer(transfer("t", "c"));
+    let token = fixture.token();
+    fixture.store.expire(3);
+
     // The leader resigns before the loss of c has been noticed. It stays, because it was asked to
     // make way for c only.
-    assert_eq!(ground.resign(token).outcome(), Resigned::NoSuchSuccessor);
-    assert_eq!(ground.leads(), Some((1, "a".into())));
-    assert_eq!(outcome(&ground.transfer(transfer("t", "c"))), (Phase::Aborted, Reason::TargetGone));
-    assert_eq!(ground.resign_to(token, "c").outcome(), Resigned::NoSuchSuccessor);
-    assert_eq!(ground.resign(token).outcome(), Resigned::Resigned);
-    assert_eq!(ground.leads(), Some((2, "b".into())));
+    assert_eq!(fixture.resign(token).outcome(), Resigned::NoSuchSuccessor);
+    assert_eq!(fixture.leads(), Some((1, "a".into())));
+    assert_eq!(outcome(&fixture.transfer(transfer("t", "c"))), (Phase::Aborted, Reason::TargetGone));
+
+    assert_eq!(fixture.resign_to(token, "c").outcome(), Resigned::NoSuchSuccessor);
+    assert_eq!(fixture.resign(token).outcome(), Resigned::Resigned);
+    assert_eq!(fixture.leads(), Some((2, "b".into())));
 }
 
 #[test]
-fn a_leader_lost_in_a_switchover_is_followed_by_the_target() {
-    let ground = three();
+fn target_is_elected_if_leader_expires_in_switchover() {
+    let fixture = three();
     let mut tasks = Tasks::default();
-    let elections = ground.elections();
+    let elections = fixture.elections();
     let phases = tasks.start(async move {
-        let mut following = elections.transfer(&transfer("t", "c")).await.unwrap();
+        let mut stream = elections.transfer(&transfer("t", "c")).await.unwrap();
         let mut phases = Vec::new();
-        while let Some(event) = following.next().await.unwrap() {
+        while let Some(event) = stream.next().await.unwrap() {
             phases.push(event.phase());
         }
         phases
     });
     tasks.settle();
-    ground.store.expire(1);
-    ground.help();
-    assert_eq!(ground.leads(), Some((2, "c".into())));
+
+    fixture.store.expire(1);
+    fixture.help();
+    assert_eq!(fixture.leads(), Some((2, "c".into())));
+
     tasks.settle();
     assert_eq!(phases.done(), [Phase::Requested, Phase::Vacant, Phase::Forced]);
 }
 
 #[test]
-fn the_last_sixteen_outcomes_are_remembered() {
-    let ground = three();
+fn last_sixteen_switchover_outcomes_are_kept() {
+    let fixture = three();
     for number in 0..20 {
-        let order = transfer(&format!("t{number}"), "c");
-        ground.transfer(order.clone());
+        let switchover = transfer(&format!("t{number}"), "c");
+        fixture.transfer(switchover.clone());
         // Naming another successor supersedes the switchover.
         let request = ElectionResignRequest {
             name: NAME.into(),
-            token: ground.token(),
+            token: fixture.token(),
             successor_id: "b".into(),
             stand_again: true,
             ..Default::default()
         };
-        ground.resign_as(request);
-        assert_eq!(outcome(&ground.transfer(order)), (Phase::Aborted, Reason::Superseded));
-        let back = ground.leader().candidates.iter().find(|it| it.id == "a").map(|it| it.id.clone()).unwrap();
+        fixture.resign_as(request);
+        assert_eq!(outcome(&fixture.transfer(switchover)), (Phase::Aborted, Reason::Superseded));
+
+        let original = fixture
+            .leader()
+            .candidates
+            .iter()
+            .find(|candidate| candidate.id == "a")
+            .map(|candidate| candidate.id.clone())
+            .unwrap();
         let request = ElectionResignRequest {
             name: NAME.into(),
-            token: ground.token(),
-            successor_id: back,
+            token: fixture.token(),
+            successor_id: original,
             stand_again: true,
             ..Default::default()
         };
-        ground.resign_as(request);
+        fixture.resign_as(request);
     }
-    assert_eq!(ground.store.keys(b"/_tenure/election/db%2Fmain/transfer/").len(), 16);
-    assert_eq!(ground.transfer(transfer("t19", "c")).reason(), Reason::Superseded);
+
+    assert_eq!(fixture.store.keys(b"/_tenure/election/db%2Fmain/transfer/").len(), 16);
+    assert_eq!(fixture.transfer(transfer("t19", "c")).reason(), Reason::Superseded);
 }
 
 #[test]
-fn a_switchover_to_who_leads_is_done_and_one_without_a_leader_is_refused() {
-    let ground = three();
-    let event = ground.transfer(transfer("t", "a"));
-    assert_eq!((event.phase(), event.epoch, event.token), (Phase::Committed, 1, ground.token()));
+fn switchover_to_leader_commits_and_vacant_one_fails() {
+    let fixture = three();
+    let event = fixture.transfer(transfer("t", "a"));
+    assert_eq!((event.phase(), event.epoch, event.token), (Phase::Committed, 1, fixture.token()));
     let empty = Ground::with([1]);
     assert_eq!(empty.transfer(transfer("t", "a")).reason(), Reason::NoLeader);
 }
 
 #[test]
-fn an_outcome_survives_that_its_follower_was_away() {
-    let ground = three();
+fn switchover_outcome_survives_compaction() {
+    let fixture = three();
     let mut tasks = Tasks::default();
-    let elections = ground.elections();
-    let follower = tasks.start(async move {
-        let mut following = elections.transfer(&transfer("t", "c")).await.unwrap();
+    let elections = fixture.elections();
+    let operator = tasks.start(async move {
+        let mut stream = elections.transfer(&transfer("t", "c")).await.unwrap();
         let mut last = TransferEvent::default();
-        while let Some(event) = following.next().await.unwrap() {
+        while let Some(event) = stream.next().await.unwrap() {
             last = event;
         }
         last
     });
-    tasks.step(&follower);
-    ground.resign(ground.token());
+    tasks.step(&operator);
+
+    fixture.resign(fixture.token());
     let epoch = 2;
-    let token = ground.token();
-    ground.stand("a", 1);
-    ground.store.compact(ground.store.revision());
+    let token = fixture.token();
+    fixture.stand("a", 1);
+    fixture.store.compact(fixture.store.revision());
+
     tasks.settle();
-    let last = follower.done();
+    let last = operator.done();
     assert_eq!((last.phase(), last.epoch, last.token), (Phase::Committed, epoch, token));
 }

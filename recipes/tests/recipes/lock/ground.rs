@@ -1,7 +1,7 @@
 //! Shared parts of the lock tests: short calls for common steps, and the invariants of a lock's
 //! keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
@@ -51,15 +51,15 @@ pub fn request(session: i64, id: &str, locks: &[LockSpec]) -> LockRequest {
 impl Ground {
     /// Creates a server with sessions of these ids, each with a TTL of 10 s.
     pub fn with_sessions(sessions: &[i64]) -> Ground {
-        let ground = Ground::default();
+        let fixture = Ground::default();
         for session in sessions.iter().copied() {
-            ground.run(move |store| async move { store.grant(session, 10).await.unwrap() });
+            fixture.run(move |store| async move { store.grant(session, 10).await.unwrap() });
         }
-        ground
+        fixture
     }
 
-    pub fn run<T: 'static, F: Future<Output = T> + 'static>(&self, act: impl FnOnce(Store) -> F) -> T {
-        run(act(self.store.clone()))
+    pub fn run<T: 'static, F: Future<Output = T> + 'static>(&self, action: impl FnOnce(Store) -> F) -> T {
+        run(action(self.store.clone()))
     }
 
     /// Starts a task that completes due transitions of locks when sessions end, like the server's
@@ -70,6 +70,7 @@ impl Ground {
         self.tasks.start(async move {
             let (key, end) = root().below(&["lock"]);
             let mut changes = store.watch(key, end, from).await.unwrap();
+
             while let Ok(change) = changes.next().await {
                 let deleted = change.events.iter().filter(|event| event.r#type() == EventType::Delete);
                 let names = deleted.filter_map(|event| part(&root(), &event.kv.as_ref()?.key));
@@ -100,15 +101,15 @@ impl Ground {
     /// Joins the queue of a lock that must be taken. Returns the place.
     pub fn queue(&self, request: LockRequest) -> QueuePlace {
         match self.acquire(request).unwrap() {
-            Acquired::Queued(place) => place,
+            Acquired::Queued(ticket) => ticket,
             other => panic!("not queued: {other:?}"),
         }
     }
 
-    pub fn wait(&mut self, place: &QueuePlace) -> Started<Result<Waited, Failure>> {
+    pub fn wait(&mut self, ticket: &QueuePlace) -> Started<Result<Waited, Failure>> {
         let store = self.store.clone();
-        let place = place.clone();
-        self.tasks.start(async move { lock::wait(&store, &root(), &place).await })
+        let ticket = ticket.clone();
+        self.tasks.start(async move { lock::wait(&store, &root(), &ticket).await })
     }
 
     /// Starts a client that acquires the locks and waits as long as necessary.
@@ -117,11 +118,11 @@ impl Ground {
         self.tasks.start(async move {
             match lock::acquire(&store, &root(), request, true).await.unwrap() {
                 Acquired::Granted { grants, .. } => grants,
-                Acquired::Queued(place) => match lock::wait(&store, &root(), &place).await.unwrap() {
+                Acquired::Queued(ticket) => match lock::wait(&store, &root(), &ticket).await.unwrap() {
                     Waited::Granted { grants, .. } => grants,
                     Waited::Gone { .. } => Vec::new(),
                 },
-                Acquired::Busy { .. } => panic!("it was to wait"),
+                Acquired::Busy { .. } => panic!("a blocking acquire returned Busy"),
             }
         })
     }
@@ -171,28 +172,34 @@ pub struct Picture {
 impl Picture {
     /// Reads the lock's state from `keys`, which may contain others.
     pub fn of(keys: impl IntoIterator<Item = KeyValue>, name: &str) -> Picture {
-        let mut picture = Picture::default();
+        let mut snapshot = Picture::default();
         for kv in keys {
-            let Some((_, part)) = part(&root(), &kv.key).filter(|(of, _)| of == name) else { continue };
+            let Some((_, part)) = part(&root(), &kv.key).filter(|(lock_name, _)| lock_name == name) else {
+                continue;
+            };
             match part {
-                Part::State => picture.record = Some(LockRecord::decode(kv.value).unwrap()),
+                Part::State => snapshot.record = Some(LockRecord::decode(kv.value).unwrap()),
                 Part::Holder { owner, .. } => {
-                    picture.holders.push((owner, LockHolding::decode(kv.value).unwrap(), kv.create_revision));
+                    snapshot.holders.push((
+                        owner,
+                        LockHolding::decode(kv.value).unwrap(),
+                        kv.create_revision,
+                    ));
                 }
                 Part::Mark(owner) => {
-                    picture.marks.insert(owner);
+                    snapshot.marks.insert(owner);
                 }
                 Part::Queued { owner, .. } => {
-                    picture.waiters.push((owner, LockQueued::decode(kv.value).unwrap()));
+                    snapshot.waiters.push((owner, LockQueued::decode(kv.value).unwrap()));
                 }
                 Part::Place(owner) => {
-                    picture.places.insert(owner);
+                    snapshot.places.insert(owner);
                 }
-                Part::Delay => picture.delayed = true,
+                Part::Delay => snapshot.delayed = true,
                 Part::Broken(_) | Part::Revoked(_) | Part::Policy => {}
             }
         }
-        picture
+        snapshot
     }
 
     pub fn holder_ids(&self) -> Vec<&str> {
@@ -202,43 +209,50 @@ impl Picture {
     /// Checks the invariants that hold at every revision. With `settled`, also those that hold only
     /// when no session's end remains to be handled.
     pub fn check(&self, name: &str, settled: bool) {
-        let said = || format!("{name}: {self:#?}");
+        let context = || format!("{name}: {self:#?}");
         let modes: BTreeSet<i32> = self.holders.iter().map(|(_, holding, _)| holding.mode).collect();
-        assert!(modes.len() <= 1, "two modes at once: {}", said());
+        assert!(modes.len() <= 1, "two modes at once: {}", context());
         let exclusive = modes.contains(&LockMode::Exclusive.into());
-        assert!(!exclusive || self.holders.len() == 1, "two exclusive holders: {}", said());
+        assert!(!exclusive || self.holders.len() == 1, "two exclusive holders: {}", context());
+
         let record = self.record.clone().unwrap_or_default();
         if modes.contains(&LockMode::Permits.into()) {
             let used: u32 = self.holders.iter().map(|(_, holding, _)| holding.permits).sum();
-            assert!(used <= record.capacity, "more permits than there are: {}", said());
+            assert!(used <= record.capacity, "permits exceed the capacity: {}", context());
         }
-        let owners: BTreeMap<&Owner, usize> = self
-            .waiters
-            .iter()
-            .map(|(owner, _)| owner)
-            .chain(self.holders.iter().map(|(owner, ..)| owner))
-            .fold(BTreeMap::new(), |mut counts, owner| {
-                *counts.entry(owner).or_default() += 1;
-                counts
-            });
-        assert!(owners.values().all(|count| *count == 1), "somebody is there twice: {}", said());
-        assert_eq!(self.waiters.len(), self.places.len(), "places and queue differ: {}", said());
+
+        let waiters = self.waiters.iter().map(|(owner, _)| owner);
+        let holders = self.holders.iter().map(|(owner, ..)| owner);
+        let owners: BTreeSet<&Owner> = waiters.chain(holders).collect();
+        assert_eq!(owners.len(), self.waiters.len() + self.holders.len(), "duplicate owner: {}", context());
+        assert_eq!(
+            self.waiters.len(),
+            self.places.len(),
+            "position keys do not match the queue: {}",
+            context()
+        );
         if self.record.is_none() {
-            let nobody = self.holders.is_empty() && self.waiters.is_empty() && self.marks.is_empty();
-            assert!(nobody, "held or waited for without a state: {}", said());
+            let unused = self.holders.is_empty() && self.waiters.is_empty() && self.marks.is_empty();
+            assert!(unused, "holders or waiters without a record: {}", context());
         }
+
         if settled {
             let counted = record.holders as usize;
-            assert_eq!(counted, self.holders.len(), "holders are miscounted: {}", said());
-            assert_eq!(record.delay_lease != 0, self.delayed, "{}", said());
+            assert_eq!(counted, self.holders.len(), "holders are miscounted: {}", context());
+            assert_eq!(record.delay_lease != 0, self.delayed, "{}", context());
             if let Some((_, first)) = self.waiters.first()
                 && let [only] = &first.locks[..]
             {
-                assert!(!record.line.is_empty(), "a queue without a line: {}", said());
-                assert!(record.more || !admits(&record, only), "somebody waits for nothing: {}", said());
+                assert!(!record.line.is_empty(), "the record does not show the queue: {}", context());
+                assert!(
+                    record.more || !admits(&record, only),
+                    "the first waiter could be granted: {}",
+                    context()
+                );
             }
+
             let idle = self.holders.is_empty() && self.waiters.is_empty() && !self.delayed;
-            assert!(!idle || self.record.is_none(), "an idle lock leaves its state behind: {}", said());
+            assert!(!idle || self.record.is_none(), "an idle lock still has a record: {}", context());
         }
     }
 }

@@ -7,9 +7,9 @@ use tenure_recipes::{Error, Reason, Refusal};
 
 use super::ground::{Ground, exclusive, owner, permits, request, root, shared};
 
-fn convert(ground: &Ground, session: i64, token: i64, mode: LockMode) -> Converted {
+fn convert(fixture: &Ground, session: i64, token: i64, mode: LockMode) -> Converted {
     let owner = owner(session, "o");
-    ground.run(|store| async move {
+    fixture.run(|store| async move {
         lock::convert(&store, &root(), "x", token, mode, Some(&owner), 0).await.unwrap()
     })
 }
@@ -20,65 +20,65 @@ fn reader(session: i64, delay_s: i64) -> LockRequest {
 
 #[test]
 fn former_token_only_repeats_its_owners_upgrade() {
-    let ground = Ground::with_sessions(&[1, 2]);
-    let token = ground.hold(reader(1, 0)).token;
-    let upgraded = convert(&ground, 1, token, LockMode::Exclusive);
+    let fixture = Ground::with_sessions(&[1, 2]);
+    let token = fixture.hold(reader(1, 0)).token;
+    let upgraded = convert(&fixture, 1, token, LockMode::Exclusive);
 
-    assert!(matches!(convert(&ground, 1, token, LockMode::Shared), Converted::NotCurrent { .. }));
-    assert!(matches!(convert(&ground, 2, token, LockMode::Exclusive), Converted::NotCurrent { .. }));
-    assert_eq!(convert(&ground, 1, token, LockMode::Exclusive), upgraded);
+    assert!(matches!(convert(&fixture, 1, token, LockMode::Shared), Converted::NotCurrent { .. }));
+    assert!(matches!(convert(&fixture, 2, token, LockMode::Exclusive), Converted::NotCurrent { .. }));
+    assert_eq!(convert(&fixture, 1, token, LockMode::Exclusive), upgraded);
 }
 
 #[test]
 fn lock_delay_survives_a_shorter_one_and_refuses_upgrades() {
-    let ground = Ground::with_sessions(&[1, 2, 3]);
-    let token = ground.hold(reader(3, 0)).token;
-    ground.hold(reader(1, 60));
-    ground.hold(reader(2, 2));
+    let fixture = Ground::with_sessions(&[1, 2, 3]);
+    let token = fixture.hold(reader(3, 0)).token;
+    fixture.hold(reader(1, 60));
+    fixture.hold(reader(2, 2));
     for session in [1, 2] {
-        ground.store.expire(session);
-        ground.help("x");
+        fixture.store.expire(session);
+        fixture.help("x");
     }
 
-    ground.store.advance(5_000);
-    ground.help("x");
-    assert!(ground.picture("x").delayed);
-    assert!(matches!(convert(&ground, 3, token, LockMode::Exclusive), Converted::Busy { .. }));
+    fixture.store.advance(5_000);
+    fixture.help("x");
+    assert!(fixture.picture("x").delayed);
+    assert!(matches!(convert(&fixture, 3, token, LockMode::Exclusive), Converted::Busy { .. }));
 }
 
 #[test]
-fn reduced_capacity_refuses_a_waiter_that_wants_more() {
-    let ground = Ground::with_sessions(&[1, 2, 3]);
+fn reduced_capacity_rejects_oversized_waiter() {
+    let fixture = Ground::with_sessions(&[1, 2, 3]);
     let large = LockRequest { acquisition_id: 1, ..request(2, "large", &[permits("x", 3, 0)]) };
-    ground.hold(request(1, "first", &[permits("x", 1, 3)]));
-    ground.queue(large.clone());
-    ground.queue(request(3, "small", &[permits("x", 1, 0)]));
+    fixture.hold(request(1, "first", &[permits("x", 1, 3)]));
+    fixture.queue(large.clone());
+    fixture.queue(request(3, "small", &[permits("x", 1, 0)]));
 
     let policy = LockPolicy { capacity: 2, ..LockPolicy::default() };
-    ground.run(|store| async move { lock::set_policy(&store, &root(), "x", &policy).await.unwrap() });
-    assert_eq!(ground.picture("x").holder_ids(), ["first", "small"]);
+    fixture.run(|store| async move { lock::set_policy(&store, &root(), "x", &policy).await.unwrap() });
+    assert_eq!(fixture.picture("x").holder_ids(), ["first", "small"]);
     assert!(
-        matches!(ground.acquire(large), Err(Error::Refused(refusal)) if refusal.reason == Reason::CapacityMismatch)
+        matches!(fixture.acquire(large), Err(Error::Refused(refusal)) if refusal.reason == Reason::CapacityMismatch)
     );
 }
 
 #[test]
 fn leave_ends_a_call_that_still_waits() {
-    let ground = Ground::with_sessions(&[1, 2]);
-    ground.hold(request(1, "o", &[exclusive("x")]));
-    let place = ground.queue(request(2, "o", &[exclusive("x")]));
+    let fixture = Ground::with_sessions(&[1, 2]);
+    fixture.hold(request(1, "o", &[exclusive("x")]));
+    let ticket = fixture.queue(request(2, "o", &[exclusive("x")]));
 
-    assert!(ground.leave("x", 2, "o"));
-    let waited = ground.run(|store| async move { lock::wait_unless_left(&store, &root(), &place).await });
+    assert!(fixture.leave("x", 2, "o"));
+    let waited = fixture.run(|store| async move { lock::wait_unless_left(&store, &root(), &ticket).await });
     assert_eq!(waited, Err(Refusal::acquisition_ended().into()));
 }
 
 #[test]
 fn follow_repeats_a_pending_request_to_release() {
-    let ground = Ground::with_sessions(&[1]);
-    let token = ground.hold(request(1, "o", &[exclusive("x")])).token;
+    let fixture = Ground::with_sessions(&[1]);
+    let token = fixture.hold(request(1, "o", &[exclusive("x")])).token;
 
-    ground.run(|store| async move {
+    fixture.run(|store| async move {
         let request = ReleaseRequested { reason: "deploy".into(), by: String::new() };
         assert!(lock::request_release(&store, &root(), "x", token, None, &request).await.unwrap());
 

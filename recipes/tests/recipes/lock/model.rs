@@ -64,20 +64,20 @@ struct Naive {
 }
 
 impl Naive {
-    fn is_there(&self, who: &Who) -> bool {
-        self.holding.iter().any(|(other, _)| other == who)
-            || self.waiting.iter().any(|(other, _)| other == who)
+    fn is_there(&self, client: &Who) -> bool {
+        self.holding.iter().any(|(other, _)| other == client)
+            || self.waiting.iter().any(|(other, _)| other == client)
     }
 
-    fn acquire(&mut self, who: Who, specs: Vec<LockSpec>) {
-        self.waiting.push((who, specs));
+    fn acquire(&mut self, client: Who, specs: Vec<LockSpec>) {
+        self.waiting.push((client, specs));
         self.settle();
     }
 
     /// Ends the owner's grant of this lock, or its request if that includes the lock.
-    fn leave(&mut self, who: &Who, name: &str) {
-        self.holding.retain(|(other, spec)| other != who || spec.name != name);
-        self.waiting.retain(|(other, specs)| other != who || specs.iter().all(|spec| spec.name != name));
+    fn leave(&mut self, client: &Who, name: &str) {
+        self.holding.retain(|(other, spec)| other != client || spec.name != name);
+        self.waiting.retain(|(other, specs)| other != client || specs.iter().all(|spec| spec.name != name));
         self.settle();
     }
 
@@ -88,15 +88,15 @@ impl Naive {
     }
 
     fn settle(&mut self) {
-        while let Some(next) = (0..self.waiting.len()).find(|place| self.turn(*place)) {
-            let (who, specs) = self.waiting.remove(next);
-            self.holding.extend(specs.into_iter().map(|spec| (who.clone(), spec)));
+        while let Some(next) = (0..self.waiting.len()).find(|position| self.turn(*position)) {
+            let (client, specs) = self.waiting.remove(next);
+            self.holding.extend(specs.into_iter().map(|spec| (client.clone(), spec)));
         }
     }
 
-    fn turn(&self, place: usize) -> bool {
-        self.waiting[place].1.iter().all(|spec| {
-            let before = self.waiting[..place].iter().flat_map(|(_, specs)| specs);
+    fn turn(&self, position: usize) -> bool {
+        self.waiting[position].1.iter().all(|spec| {
+            let before = self.waiting[..position].iter().flat_map(|(_, specs)| specs);
             let mut holders = self.holding.iter().map(|(_, held)| held).filter(|held| held.name == spec.name);
             let free = match spec.mode() {
                 LockMode::Exclusive => holders.next().is_none(),
@@ -107,89 +107,101 @@ impl Naive {
         })
     }
 
-    fn compare(&self, ground: &Ground, name: &str, story: &[String]) {
-        let picture = ground.picture(name);
-        picture.check(name, true);
+    fn compare(&self, fixture: &Ground, name: &str, trace: &[String]) {
+        let snapshot = fixture.picture(name);
+        snapshot.check(name, true);
+
         let mut held: Vec<Who> =
-            picture.holders.iter().map(|(owner, ..)| (owner.session, owner.id.clone())).collect();
+            snapshot.holders.iter().map(|(owner, ..)| (owner.session, owner.id.clone())).collect();
         held.sort();
-        let of_name = self.holding.iter().filter(|(_, spec)| spec.name == name);
-        let mut expected: Vec<Who> = of_name.map(|(who, _)| who.clone()).collect();
+        let matching = self.holding.iter().filter(|(_, spec)| spec.name == name);
+        let mut expected: Vec<Who> = matching.map(|(client, _)| client.clone()).collect();
         expected.sort();
-        assert_eq!(held, expected, "holders of {name} after {story:#?}");
-        let waits: Vec<Who> =
-            picture.waiters.iter().map(|(owner, _)| (owner.session, owner.id.clone())).collect();
-        let of_name = self.waiting.iter().filter(|(_, specs)| specs.iter().any(|spec| spec.name == name));
+        assert_eq!(held, expected, "holders of {name} after {trace:#?}");
+
+        let queued: Vec<Who> =
+            snapshot.waiters.iter().map(|(owner, _)| (owner.session, owner.id.clone())).collect();
+        let matching = self.waiting.iter().filter(|(_, specs)| specs.iter().any(|spec| spec.name == name));
         assert_eq!(
-            waits,
-            of_name.map(|(who, _)| who.clone()).collect::<Vec<_>>(),
-            "queue of {name} after {story:#?}"
+            queued,
+            matching.map(|(client, _)| client.clone()).collect::<Vec<_>>(),
+            "queue of {name} after {trace:#?}"
         );
     }
 }
 
 #[test]
-fn locks_do_what_the_naive_reference_does_whatever_gets_lost() {
-    for story in 0..60 {
-        let mut chance = Chance(seed() + story * 7919 + 1);
-        let mut ground = Ground::with_sessions(&(1..=SESSIONS).collect::<Vec<_>>());
-        ground.reconciler();
-        let mut naive = Naive::default();
-        let mut story = Vec::new();
+fn locks_match_model_despite_lost_messages() {
+    for run in 0..60 {
+        let mut rng = Chance(seed() + run * 7919 + 1);
+        let mut fixture = Ground::with_sessions(&(1..=SESSIONS).collect::<Vec<_>>());
+        fixture.reconciler();
+        let mut model = Naive::default();
+        let mut trace = Vec::new();
+
         for step in 0..80 {
-            if chance.below(3) == 0 {
-                let fault = if chance.below(2) == 0 { Fault::ReplyLost } else { Fault::RequestLost };
-                ground.store.on_txn(chance.below(5), fault);
-                story.push(format!("{fault:?}"));
+            if rng.below(3) == 0 {
+                let fault = if rng.below(2) == 0 { Fault::ReplyLost } else { Fault::RequestLost };
+                fixture.store.on_txn(rng.below(5), fault);
+                trace.push(format!("{fault:?}"));
             }
-            deed(&mut chance, &ground, &mut naive, &mut story, step);
-            ground.store.no_faults();
-            ground.tasks.settle();
+
+            deed(&mut rng, &fixture, &mut model, &mut trace, step);
+            fixture.store.no_faults();
+            fixture.tasks.settle();
+
             for name in NAMES {
-                naive.compare(&ground, name, &story);
+                model.compare(&fixture, name, &trace);
             }
         }
     }
 }
 
-fn deed(chance: &mut Chance, ground: &Ground, naive: &mut Naive, story: &mut Vec<String>, step: usize) {
-    let session = 1 + chance.below(SESSIONS as usize) as i64;
-    let somebody = (chance.below(12) * 31 + step) % (naive.holding.len() + naive.waiting.len()).max(1);
-    match chance.below(8) {
+fn deed(rng: &mut Chance, fixture: &Ground, model: &mut Naive, trace: &mut Vec<String>, step: usize) {
+    let session = 1 + rng.below(SESSIONS as usize) as i64;
+    let target = (rng.below(12) * 31 + step) % (model.holding.len() + model.waiting.len()).max(1);
+
+    match rng.below(8) {
         0..=3 => {
-            let who = (session, format!("o{}", chance.below(3)));
-            if naive.is_there(&who) {
+            let client = (session, format!("o{}", rng.below(3)));
+            if model.is_there(&client) {
                 return;
             }
-            let specs = chance.specs();
-            story.push(format!("{who:?} acquires {specs:?}"));
+
+            let specs = rng.specs();
+            trace.push(format!("{client:?} acquires {specs:?}"));
             // A lost read is an error, after which the caller tries again.
-            let request =
-                LockRequest { locks: specs.clone(), owner: owner(who.0, &who.1), ..LockRequest::default() };
-            while ground.acquire(request.clone()).is_err() {}
-            naive.acquire(who, specs);
+            let request = LockRequest {
+                locks: specs.clone(),
+                owner: owner(client.0, &client.1),
+                ..LockRequest::default()
+            };
+            while fixture.acquire(request.clone()).is_err() {}
+            model.acquire(client, specs);
         }
         4..=6 => {
-            let holder = naive.holding.get(somebody).map(|(who, spec)| (who.clone(), spec.name.clone()));
-            let waits = naive.waiting.get(somebody.saturating_sub(naive.holding.len()));
-            let Some((who, name)) = holder.or(waits.map(|(who, specs)| (who.clone(), specs[0].name.clone())))
+            let holder = model.holding.get(target).map(|(client, spec)| (client.clone(), spec.name.clone()));
+            let queued = model.waiting.get(target.saturating_sub(model.holding.len()));
+            let Some((client, name)) =
+                holder.or(queued.map(|(client, specs)| (client.clone(), specs[0].name.clone())))
             else {
                 return;
             };
-            story.push(format!("{who:?} leaves {name}"));
+
+            trace.push(format!("{client:?} leaves {name}"));
             let names = vec![name.clone()];
-            let owner = owner(who.0, &who.1);
-            ground.run(|store| async move {
+            let owner = owner(client.0, &client.1);
+            fixture.run(|store| async move {
                 while lock::leave(&store, &root(), &names, &owner, 0).await.is_err() {}
             });
-            naive.leave(&who, &name);
+            model.leave(&client, &name);
         }
         _ => {
-            story.push(format!("session {session} ends"));
-            ground.store.expire(session);
-            ground.store.no_faults();
-            naive.expire(session);
-            ground.run(move |store| async move {
+            trace.push(format!("session {session} ends"));
+            fixture.store.expire(session);
+            fixture.store.no_faults();
+            model.expire(session);
+            fixture.run(move |store| async move {
                 lock_help(&store).await;
                 store.grant(session, 10).await.unwrap()
             });
@@ -217,6 +229,7 @@ async fn take_turns(store: Gated, session: i64, turns: Vec<Vec<LockSpec>>) {
             Err(Error::Refused(refusal)) if refusal.reason == Reason::SessionGone => return,
             other => panic!("{other:?}"),
         };
+
         for grant in grants {
             let owner = owner(session, "o");
             lock::release(&store, &root(), &grant.name, grant.token, Some(&owner), 0).await.unwrap();
@@ -225,36 +238,37 @@ async fn take_turns(store: Gated, session: i64, turns: Vec<Vec<LockSpec>>) {
 }
 
 #[test]
-fn six_clients_at_once_all_have_their_turns_though_sessions_end() {
-    // Two stories that once failed are always included. In that of seed 6, the session of a waiter
+fn six_concurrent_clients_finish_despite_expirations() {
+    // Two runs that once failed are always included. In that of seed 6, the session of a waiter
     // at the head of two queues ends while the lock that the next waiter wants is being released.
     // In that of seed 101, a client joins the queue in front of a head that cannot be granted all
     // its locks.
-    let stories = (0..150).map(|story| (seed(), story)).chain([(6, 46), (101, 144)]);
-    for (seed, story) in stories {
-        let mut chance = Chance(seed + story * 104_729 + 1);
-        let mut scene = Scene::new(Rules { deaths_max: 2, ..Rules::default() });
+    let runs = (0..150).map(|run| (seed(), run)).chain([(6, 46), (101, 144)]);
+    for (seed, run) in runs {
+        let mut rng = Chance(seed + run * 104_729 + 1);
+        let mut state = Scene::new(Rules { deaths_max: 2, ..Rules::default() });
         for session in 1..=6 {
-            scene.open(session);
-            let turns: Vec<_> = (0..3).map(|_| chance.specs()).collect();
-            scene.client(true, move |store| take_turns(store, session, turns.clone()));
+            state.open(session);
+            let turns: Vec<_> = (0..3).map(|_| rng.specs()).collect();
+            state.client(true, move |store| take_turns(store, session, turns.clone()));
         }
-        let help = |store: Gated| async move {
+
+        let reconcile = |store: Gated| async move {
             for name in NAMES {
                 lock::reconcile(&store, &root(), name, 0).await.unwrap();
             }
         };
         wander(
-            scene,
-            |scene| scene.client(true, help),
-            |scene, over| {
+            state,
+            |state| state.client(true, reconcile),
+            |state, is_final| {
                 for name in NAMES {
-                    let picture = Picture::of(scene.store.keys(), name);
-                    picture.check(name, over);
-                    assert!(!over || picture.record.is_none(), "story {story} leaves {picture:#?}");
+                    let snapshot = Picture::of(state.store.keys(), name);
+                    snapshot.check(name, is_final);
+                    assert!(!is_final || snapshot.record.is_none(), "run {run} leaks {snapshot:#?}");
                 }
             },
-            |bound| chance.below(bound),
+            |bound| rng.below(bound),
         );
     }
 }

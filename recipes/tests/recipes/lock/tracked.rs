@@ -61,9 +61,9 @@ impl Kind {
     }
 }
 
-async fn kill(store: impl LeaseKeys, unused: i64, session: i64, skip_delay: bool) -> Result<(), Error> {
+async fn kill(store: impl LeaseKeys, lease_id: i64, session: i64, skip_delay: bool) -> Result<(), Error> {
     let ended = Ended { session, reason: "stuck".into(), skip_delay, ..Default::default() };
-    acquisitions::kill(&store, &root(), unused, &ended).await.map(|_| ())
+    acquisitions::kill(&store, &root(), lease_id, &ended).await.map(|_| ())
 }
 
 async fn end(store: impl LeaseKeys, session: i64, id: i64) -> Result<(), Error> {

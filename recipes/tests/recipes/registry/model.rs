@@ -29,8 +29,8 @@ use crate::support::{Fault, Started, Tasks, run};
 
 /// Returns one of three sets of projections. The service starts with the first, which has one
 /// projection of each kind.
-fn projections(which: u64) -> Vec<Projection> {
-    match which {
+fn projections(variant: u64) -> Vec<Projection> {
+    match variant {
         0 => vec![into_naming("services/web", ""), into_skydns("web.services.local", "dns")],
         1 => vec![into_naming("elsewhere/web", "dns")],
         _ => Vec::new(),
@@ -63,50 +63,51 @@ enum Wish {
 }
 
 impl Wish {
-    fn random(dice: &mut Dice, ids: u64) -> Wish {
-        let id = dice.below(ids).to_string();
-        let incarnation = 1 + dice.below(3) as i64;
+    fn random(rng: &mut Dice, ids: u64) -> Wish {
+        let id = rng.below(ids).to_string();
+        let incarnation = 1 + rng.below(3) as i64;
         let service = SERVICE.to_owned();
-        match dice.below(21) {
+
+        match rng.below(21) {
             0..6 => {
                 let all = [endpoint("", "10.0.0.1", 80), endpoint("dns", "10.0.0.2", 53)];
                 let registration = Registration {
-                    sequence: dice.below(3) as i64,
-                    zone: ["a", "b"][dice.below(2) as usize].to_owned(),
-                    weight: Some(dice.below(2) as u32),
-                    endpoints: all[dice.below(3) as usize..].to_vec(),
+                    sequence: rng.below(3) as i64,
+                    zone: ["a", "b"][rng.below(2) as usize].to_owned(),
+                    weight: Some(rng.below(2) as u32),
+                    endpoints: all[rng.below(3) as usize..].to_vec(),
                     ..world::instance(&id, incarnation)
                 };
                 Wish::Register(RegisterRequest {
                     registration: Some(registration),
-                    health: Health::try_from(dice.below(5) as i32).unwrap().into(),
-                    takeover: dice.below(3) == 0,
+                    health: Health::try_from(rng.below(5) as i32).unwrap().into(),
+                    takeover: rng.below(3) == 0,
                     ..RegisterRequest::default()
                 })
             }
             6..13 => {
-                let health = Health::try_from(dice.below(5) as i32).unwrap();
+                let health = Health::try_from(rng.below(5) as i32).unwrap();
                 Wish::Beat(beat(&id, incarnation, health))
             }
-            13..15 => Wish::Deregister(DeregisterRequest { service, id, incarnation: dice.below(4) as i64 }),
+            13..15 => Wish::Deregister(DeregisterRequest { service, id, incarnation: rng.below(4) as i64 }),
             15..19 => {
-                let end = [End::StayOut, End::Return, End::Deregister][dice.below(3) as usize];
-                let change = match dice.below(6) {
+                let end = [End::StayOut, End::Return, End::Deregister][rng.below(3) as usize];
+                let change = match rng.below(6) {
                     0..2 => Change::Drain(Drain {
-                        deadline_s: 2 + dice.below(2) as i64 * 6,
+                        deadline_s: 2 + rng.below(2) as i64 * 6,
                         end: end.into(),
                         ..Drain::default()
                     }),
                     2 => Change::Undrain(true),
                     3 => Change::Maintenance(true),
                     4 => Change::Maintenance(false),
-                    _ => Change::Weight(65_534 + dice.below(3) as u32),
+                    _ => Change::Weight(65_534 + rng.below(3) as u32),
                 };
-                let force = dice.below(2) == 0;
+                let force = rng.below(2) == 0;
                 Wish::Set(SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 })
             }
             19 => Wish::EndProtection,
-            _ => Wish::Project(dice.below(3)),
+            _ => Wish::Project(rng.below(3)),
         }
     }
 
@@ -135,8 +136,8 @@ impl Wish {
                 persist(|| registry.end_protection(request.clone())).await;
                 "ended".to_owned()
             }
-            Wish::Project(which) => {
-                let policy = ServicePolicy { projections: projections(*which), ..policy() };
+            Wish::Project(variant) => {
+                let policy = ServicePolicy { projections: projections(*variant), ..policy() };
                 let request = SetServicePolicyRequest {
                     service: SERVICE.to_owned(),
                     policy: Some(policy),
@@ -195,8 +196,8 @@ fn comparable(instances: BTreeMap<String, Instance>) -> BTreeMap<String, Instanc
     instances.into_iter().map(strip).collect()
 }
 
-fn is_protected(world: &World) -> bool {
-    let registry = world.registry.clone();
+fn is_protected(fixture: &World) -> bool {
+    let registry = fixture.registry.clone();
     let reply = run(async move { registry.list_services(ListServicesRequest::default()).await.unwrap() });
     reply.services[0].protection.is_some()
 }
@@ -216,129 +217,146 @@ struct Met {
     expired: usize,
 }
 
-fn one_story(seed: u64, met: &mut Met) {
-    let mut dice = Dice::new(seed);
-    let mut world = World::with_policy(policy());
-    let consumer = world.consumer();
+fn one_story(seed: u64, coverage: &mut Met) {
+    let mut rng = Dice::new(seed);
+    let mut fixture = World::with_policy(policy());
+    let consumer = fixture.consumer();
     let mut reference = Reference::default();
-    let ids = 3 + dice.below(6);
+    let ids = 3 + rng.below(6);
     let mut projected = projections(0);
-    let mut told = Vec::new();
+    let mut trace = Vec::new();
+
     for _ in 0..150 {
-        if dice.below(4) == 0 {
-            let fault = [Fault::ReplyLost, Fault::RequestLost, Fault::Refused][dice.below(3) as usize];
-            world.store.on_txn(dice.below(4) as usize, fault);
+        if rng.below(4) == 0 {
+            let fault = [Fault::ReplyLost, Fault::RequestLost, Fault::Refused][rng.below(3) as usize];
+            fixture.store.on_txn(rng.below(4) as usize, fault);
         }
-        if dice.below(3) == 0 {
-            let ms = 500 * (1 + dice.below(8));
-            told.push(format!("{ms} ms pass"));
+
+        if rng.below(3) == 0 {
+            let ms = 500 * (1 + rng.below(8));
+            trace.push(format!("{ms} ms pass"));
             for _ in 0..ms / 500 {
-                world.store.no_faults();
-                world.step(500);
+                fixture.store.no_faults();
+                fixture.step(500);
                 reference.pass(500);
-                look_at_all(&mut world);
+                look_at_all(&mut fixture);
             }
         } else {
-            let wish = Wish::random(&mut dice, ids);
-            if let Wish::Project(which) = wish {
-                projected = projections(which);
+            let call = Wish::random(&mut rng, ids);
+            if let Wish::Project(variant) = call {
+                projected = projections(variant);
             }
-            let registry = world.registry.clone();
-            let asked = wish.clone();
-            let said = run(async move { asked.ask(&registry).await });
-            world.store.no_faults();
-            world.tasks.settle();
-            look_at_all(&mut world);
-            let should = wish.ask_reference(&mut reference);
-            told.push(format!("{wish:?} -> {said}"));
-            assert_eq!(said, should, "seed {seed}\n{}", told.join("\n"));
+
+            let registry = fixture.registry.clone();
+            let sent = call.clone();
+            let outcome = run(async move { sent.ask(&registry).await });
+            fixture.store.no_faults();
+            fixture.tasks.settle();
+            look_at_all(&mut fixture);
+
+            let expected = call.ask_reference(&mut reference);
+            trace.push(format!("{call:?} -> {outcome}"));
+            assert_eq!(outcome, expected, "seed {seed}\n{}", trace.join("\n"));
         }
-        let is = comparable(world.lookup());
-        let should = comparable(reference.instances());
-        assert_eq!(is, should, "seed {seed}\n{}", told.join("\n"));
-        assert_eq!(is_protected(&world), reference.is_protected(), "seed {seed}\n{}", told.join("\n"));
-        assert_eq!(consumer.seen().instances, world.lookup(), "seed {seed}\n{}", told.join("\n"));
-        invariants::check(&world.store, seed);
-        invariants::all_are_projected_as(&world.store, &projected, seed);
-        met.protected += usize::from(reference.is_protected());
-        met.lost += is.values().filter(|one| one.health() == Health::Lost).count();
-        met.stale += is.values().filter(|one| one.stale).count();
-        met.drained += is.values().filter(|one| one.drain.as_ref().is_some_and(|drain| drain.over)).count();
+
+        let actual = comparable(fixture.lookup());
+        let expected = comparable(reference.instances());
+        assert_eq!(actual, expected, "seed {seed}\n{}", trace.join("\n"));
+        assert_eq!(is_protected(&fixture), reference.is_protected(), "seed {seed}\n{}", trace.join("\n"));
+        assert_eq!(consumer.seen().instances, fixture.lookup(), "seed {seed}\n{}", trace.join("\n"));
+        invariants::check(&fixture.store, seed);
+        invariants::all_are_projected_as(&fixture.store, &projected, seed);
+
+        coverage.protected += usize::from(reference.is_protected());
+        coverage.lost += actual.values().filter(|instance| instance.health() == Health::Lost).count();
+        coverage.stale += actual.values().filter(|instance| instance.stale).count();
+        coverage.drained += actual
+            .values()
+            .filter(|instance| instance.drain.as_ref().is_some_and(|drain| drain.over))
+            .count();
     }
-    met.expired += consumer.seen().removals.iter().filter(|(_, reason)| *reason == Reason::Expired).count();
+
+    coverage.expired +=
+        consumer.seen().removals.iter().filter(|(_, reason)| *reason == Reason::Expired).count();
 }
 
 /// Completes all due transitions. The reconciler does so only after a relevant change, but the
 /// reference always does.
-fn look_at_all(world: &mut World) {
-    let registry = world.registry.clone();
+fn look_at_all(fixture: &mut World) {
+    let registry = fixture.registry.clone();
     run(async move { registry.reconcile_all().await.unwrap() });
-    world.tasks.settle();
+    fixture.tasks.settle();
 }
 
 #[test]
-fn it_does_what_a_naive_registry_does_though_replies_are_lost() {
-    let mut met = Met::default();
+fn registry_matches_model_despite_lost_responses() {
+    let mut coverage = Met::default();
     for seed in 0..seeds(40) {
-        one_story(seed, &mut met);
+        one_story(seed, &mut coverage);
     }
-    let Met { protected, lost, stale, drained, expired } = met;
+
+    let Met { protected, lost, stale, drained, expired } = coverage;
     assert!([protected, lost, stale, drained, expired].into_iter().all(|times| times > 30));
 }
 
-/// Runs several clients, two stewards and a consumer, which take single steps in random order.
+/// Runs several clients, two reconcilers and a consumer, which take single steps in random order.
 fn one_scramble(seed: u64) {
-    let mut dice = Dice::new(seed);
+    let mut rng = Dice::new(seed);
     let store = support::Store::default();
-    let calendar = std::sync::Arc::default();
-    let slow = Stepwise(store.clone());
-    let supply = supply(&calendar);
-    let registry = Registry::new(slow.clone(), Root::server(), supply.clone());
-    let settled = Registry::new(store.clone(), Root::server(), supply);
+    let wall_clock = std::sync::Arc::default();
+    let stepwise = Stepwise(store.clone());
+    let dependencies = supply(&wall_clock);
+    let registry = Registry::new(stepwise.clone(), Root::server(), dependencies.clone());
+    let direct = Registry::new(store.clone(), Root::server(), dependencies);
     let mut tasks = Tasks::default();
-    run(set_policy(settled.clone()));
+    run(set_policy(direct.clone()));
 
     let consumer = Consumer::default();
     let mut background: Vec<Started<Failure>> = Vec::new();
     background.push(tasks.start(follow(registry.clone(), consumer.clone(), 0)));
     for _ in 0..2 {
-        background.push(tasks.start(reconciler(slow.clone(), registry.clone())));
+        background.push(tasks.start(reconciler(stepwise.clone(), registry.clone())));
     }
+
     let mut clients: Vec<Started<String>> = Vec::new();
     for _ in 0..40 {
         while clients.len() < 3 {
-            let wish = Wish::random(&mut dice, 4);
+            let call = Wish::random(&mut rng, 4);
             let registry = registry.clone();
-            clients.push(tasks.start(async move { wish.ask(&registry).await }));
+            clients.push(tasks.start(async move { call.ask(&registry).await }));
         }
-        for _ in 0..dice.below(60) {
-            match dice.below(5) {
-                0..3 => tasks.step(&clients[dice.below(3) as usize]),
-                _ => tasks.step(&background[dice.below(3) as usize]),
+
+        for _ in 0..rng.below(60) {
+            match rng.below(5) {
+                0..3 => tasks.step(&clients[rng.below(3) as usize]),
+                _ => tasks.step(&background[rng.below(3) as usize]),
             }
             invariants::check(&store, seed);
         }
-        if dice.below(4) == 0 {
-            store.advance(500 * dice.below(6));
+
+        if rng.below(4) == 0 {
+            store.advance(500 * rng.below(6));
         }
-        if dice.below(8) == 0 {
-            let fault = [Fault::ReplyLost, Fault::RequestLost, Fault::Refused][dice.below(3) as usize];
-            store.on_txn(dice.below(6) as usize, fault);
+        if rng.below(8) == 0 {
+            let fault = [Fault::ReplyLost, Fault::RequestLost, Fault::Refused][rng.below(3) as usize];
+            store.on_txn(rng.below(6) as usize, fault);
         }
-        if dice.below(20) == 0 {
+        if rng.below(20) == 0 {
             compact(&store);
         }
         clients.retain(|client| !client.is_done());
     }
+
     store.no_faults();
     tasks.settle();
-    assert!(clients.iter().all(Started::is_done), "seed {seed}: somebody waits for ever");
+    assert!(clients.iter().all(Started::is_done), "seed {seed}: a client is deadlocked");
     invariants::check(&store, seed);
-    let reader = settled.clone();
+
+    let reader = direct.clone();
     let reply = run(async move { reader.lookup(Default::default()).await.unwrap() });
-    let there: BTreeMap<String, Instance> =
+    let stored: BTreeMap<String, Instance> =
         reply.instances.into_iter().map(|instance| (id_of(&instance), instance)).collect();
-    assert_eq!(consumer.seen().instances, there, "seed {seed}");
+    assert_eq!(consumer.seen().instances, stored, "seed {seed}");
     let policy = store.keys(b"/_tenure/services/").pop().map(|kv| ServicePolicy::decode(kv.value).unwrap());
     invariants::all_are_projected_as(&store, &policy.unwrap().projections, seed);
 }
@@ -361,7 +379,7 @@ async fn set_policy<P: Primitives>(registry: Registry<P>) {
 }
 
 #[test]
-fn r8_whoever_follows_holds_what_is_there_in_whatever_order_all_go_on() {
+fn r8_watcher_converges_in_any_interleaving() {
     for seed in 0..seeds(60) {
         one_scramble(seed);
     }

@@ -18,15 +18,15 @@ use crate::support::{Fault, run};
 const CALLS: usize = 40;
 const TTL: u64 = 15;
 
-fn slow(world: &World) -> Registry<Stepwise> {
-    Registry::new(Stepwise(world.store.clone()), Root::server(), supply_apart(world))
+fn slow(fixture: &World) -> Registry<Stepwise> {
+    Registry::new(Stepwise(fixture.store.clone()), Root::server(), supply_apart(fixture))
 }
 
-/// Returns a supply whose lease ids differ from those of the world's own.
-fn supply_apart(world: &World) -> tenure_recipes::registry::Dependencies {
-    let supply = supply(&world.calendar);
-    let lease = supply.lease.clone();
-    let unix_ms = supply.unix_ms.clone();
+/// Returns dependencies whose lease ids differ from those of the fixture.
+fn supply_apart(fixture: &World) -> tenure_recipes::registry::Dependencies {
+    let dependencies = supply(&fixture.calendar);
+    let lease = dependencies.lease.clone();
+    let unix_ms = dependencies.unix_ms.clone();
     tenure_recipes::registry::Dependencies {
         lease: std::sync::Arc::new(move || (*lease)() + 1_000_000),
         unix_ms,
@@ -44,64 +44,70 @@ fn setting(id: &str, change: Change) -> SetInstanceRequest {
 }
 
 #[test]
-fn a_drain_that_begins_anew_is_not_ended_by_the_deadline_of_the_one_before() {
+fn old_deadline_does_not_end_new_drain() {
     for calls in 0..CALLS {
         for end in [End::StayOut, End::Return, End::Deregister] {
-            let mut world = World::new();
-            world.populate(1);
-            world.set("0", drain(5, end), true);
-            world.step(6_000);
-            let registry = slow(&world);
-            let helping = world.tasks.start(async move { registry.reconcile(SERVICE).await });
+            let mut fixture = World::new();
+            fixture.populate(1);
+            fixture.set("0", drain(5, end), true);
+            fixture.step(6_000);
+
+            let registry = slow(&fixture);
+            let reconciling = fixture.tasks.start(async move { registry.reconcile(SERVICE).await });
             for _ in 0..calls {
-                world.tasks.step(&helping);
+                fixture.tasks.step(&reconciling);
             }
-            if world.lookup().is_empty() {
+            if fixture.lookup().is_empty() {
                 break;
             }
-            let registry = world.registry.clone();
+
+            let registry = fixture.registry.clone();
             run(async move { registry.set_instance(setting("0", drain(60, End::StayOut))).await.unwrap() });
-            world.tasks.settle();
-            let drain = world.lookup()["0"].drain.clone().unwrap();
+            fixture.tasks.settle();
+
+            let drain = fixture.lookup()["0"].drain.clone().unwrap();
             assert!(!drain.over && drain.deadline_s == 60, "after {calls} calls: {drain:?}");
         }
     }
 }
 
 #[test]
-fn two_drains_at_once_do_not_leave_too_few() {
+fn concurrent_drains_respect_min_available() {
     for seed in 0..100 {
-        let mut dice = Dice::new(seed);
-        let mut world = World::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
-        world.populate(3);
-        let registry = slow(&world);
+        let mut rng = Dice::new(seed);
+        let mut fixture = World::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
+        fixture.populate(3);
+
+        let registry = slow(&fixture);
         let draining = ["0", "1"].map(|id| {
             let registry = registry.clone();
-            world.tasks.start(async move {
+            fixture.tasks.start(async move {
                 let change = if id == "0" { drain(60, End::Return) } else { Change::Maintenance(true) };
                 registry.set_instance(setting(id, change)).await.unwrap()
             })
         });
-        for _ in 0..dice.below(30) {
-            world.tasks.step(&draining[dice.below(2) as usize]);
+        for _ in 0..rng.below(30) {
+            fixture.tasks.step(&draining[rng.below(2) as usize]);
         }
-        world.tasks.settle();
-        assert_eq!(world.routable(), 2, "seed {seed}");
+        fixture.tasks.settle();
+
+        assert_eq!(fixture.routable(), 2, "seed {seed}");
     }
 }
 
 #[test]
-fn a_service_is_listed_though_its_last_instance_left_as_another_came() {
+fn registration_during_cleanup_keeps_service_listed() {
     for calls in 0..CALLS {
-        let mut world = World::new();
-        world.populate(1);
-        let registry = world.registry.clone();
+        let mut fixture = World::new();
+        fixture.populate(1);
+        let registry = fixture.registry.clone();
         let last = DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation: 0 };
         run(async move { registry.deregister(last).await.unwrap() });
-        for helps in [true, false] {
-            let registry = slow(&world);
-            let first = world.tasks.start(async move {
-                if helps {
+
+        for reconciler_first in [true, false] {
+            let registry = slow(&fixture);
+            let first = fixture.tasks.start(async move {
+                if reconciler_first {
                     registry.run_check(SERVICE, ServiceCheck::Emptied).await.unwrap();
                 } else {
                     let request =
@@ -110,11 +116,12 @@ fn a_service_is_listed_though_its_last_instance_left_as_another_came() {
                 }
             });
             for _ in 0..calls {
-                world.tasks.step(&first);
+                fixture.tasks.step(&first);
             }
-            let registry = world.registry.clone();
+
+            let registry = fixture.registry.clone();
             run(async move {
-                if helps {
+                if reconciler_first {
                     let request =
                         RegisterRequest { registration: Some(instance("1", 1)), ..Default::default() };
                     registry.register(request).await.unwrap();
@@ -125,9 +132,10 @@ fn a_service_is_listed_though_its_last_instance_left_as_another_came() {
                     registry.run_check(SERVICE, ServiceCheck::Emptied).await.unwrap();
                 }
             });
-            world.tasks.settle();
+            fixture.tasks.settle();
         }
-        let registry = world.registry.clone();
+
+        let registry = fixture.registry.clone();
         let listed =
             run(async move { registry.list_services(ListServicesRequest::default()).await.unwrap() });
         assert_eq!(listed.services.len(), 1, "after {calls} calls");
@@ -136,86 +144,97 @@ fn a_service_is_listed_though_its_last_instance_left_as_another_came() {
 }
 
 #[test]
-fn who_is_heard_of_is_not_taken_for_lost_by_somebody_who_looked_before() {
+fn stale_reconcile_does_not_mark_live_instance_lost() {
     for calls in 0..CALLS {
-        let mut world = World::new();
-        world.populate(2);
-        world.step(1_000 * TTL);
-        let registry = slow(&world);
-        let helping = world.tasks.start(async move { registry.reconcile(SERVICE).await });
+        let mut fixture = World::new();
+        fixture.populate(2);
+        fixture.step(1_000 * TTL);
+
+        let registry = slow(&fixture);
+        let reconciling = fixture.tasks.start(async move { registry.reconcile(SERVICE).await });
         for _ in 0..calls {
-            world.tasks.step(&helping);
+            fixture.tasks.step(&reconciling);
         }
-        let results = world.beat(["0".to_owned()], Health::Unspecified);
+
+        let results = fixture.beat(["0".to_owned()], Health::Unspecified);
         assert_eq!(results[0].outcome(), heartbeat_result::Outcome::Alive);
-        world.tasks.settle();
-        assert_eq!(world.healths()["0"], (Health::Passing, false), "after {calls} calls");
-        assert_eq!(world.healths()["1"].0, Health::Lost, "after {calls} calls");
+        fixture.tasks.settle();
+
+        assert_eq!(fixture.healths()["0"], (Health::Passing, false), "after {calls} calls");
+        assert_eq!(fixture.healths()["1"].0, Health::Lost, "after {calls} calls");
     }
 }
 
 #[test]
-fn an_update_whose_lease_ends_meanwhile_is_alive_all_the_same() {
-    for behind in 0..3 {
-        let mut world = World::with_steward();
-        world.populate(1);
-        let lease = world.lookup()["0"].lease;
-        world.store.on_txn(behind, Fault::Expires(lease));
-        let reply = world.register(Registration { sequence: 1, ..instance("0", 1) });
-        world.store.no_faults();
+fn update_succeeds_if_lease_expires_concurrently() {
+    for skip in 0..3 {
+        let mut fixture = World::with_steward();
+        fixture.populate(1);
+        let lease = fixture.lookup()["0"].lease;
+
+        fixture.store.on_txn(skip, Fault::Expires(lease));
+        let reply = fixture.register(Registration { sequence: 1, ..instance("0", 1) });
+        fixture.store.no_faults();
+
         assert_eq!(reply.outcome(), register_response::Outcome::Registered);
-        if behind < 2 {
-            assert_eq!(world.healths()["0"], (Health::Passing, false), "{behind}");
-            assert_eq!(world.lookup()["0"].lease, reply.instance.unwrap().lease);
+        if skip < 2 {
+            assert_eq!(fixture.healths()["0"], (Health::Passing, false), "{skip}");
+            assert_eq!(fixture.lookup()["0"].lease, reply.instance.unwrap().lease);
         }
     }
 }
 
 #[test]
-fn who_registers_while_the_projections_change_is_shown_by_the_new_ones() {
+fn concurrent_registration_uses_new_projections() {
     let policy = |target: &str| ServicePolicy {
         projections: vec![into_naming(target, "")],
         ..ServicePolicy::default()
     };
+
     for calls in 0..CALLS {
-        let mut world = World::new();
-        world.set_policy(policy("before"));
-        let registry = slow(&world);
+        let mut fixture = World::new();
+        fixture.set_policy(policy("before"));
+        let registry = slow(&fixture);
         let registration = Registration { endpoints: vec![endpoint("", "10.0.0.1", 80)], ..instance("0", 1) };
         let request = RegisterRequest { registration: Some(registration), ..Default::default() };
-        let registering = world.tasks.start(async move { registry.register(request).await });
+        let registering = fixture.tasks.start(async move { registry.register(request).await });
         for _ in 0..calls {
-            world.tasks.step(&registering);
+            fixture.tasks.step(&registering);
         }
-        world.set_policy(policy("after"));
-        world.tasks.settle();
+
+        fixture.set_policy(policy("after"));
+        fixture.tasks.settle();
+
         assert!(registering.is_done());
-        let keys: Vec<_> = world.store.keys(b"").into_iter().map(|kv| kv.key).collect();
-        let shown: Vec<_> = keys.iter().filter(|key| !key.starts_with(b"/_tenure/")).collect();
-        assert_eq!(shown, ["after/0"], "the policy changed behind call {calls}");
+        let keys: Vec<_> = fixture.store.keys(b"").into_iter().map(|kv| kv.key).collect();
+        let projected: Vec<_> = keys.iter().filter(|key| !key.starts_with(b"/_tenure/")).collect();
+        assert_eq!(projected, ["after/0"], "the policy changed after call {calls}");
     }
 }
 
 #[test]
-fn of_two_services_that_want_one_place_one_gets_it() {
+fn only_one_of_two_conflicting_projections_is_set() {
     for calls in 0..CALLS {
-        let mut world = World::new();
-        let ask = |service: &str| SetServicePolicyRequest {
+        let mut fixture = World::new();
+        let policy_request = |service: &str| SetServicePolicyRequest {
             service: service.to_owned(),
             policy: Some(ServicePolicy { projections: vec![into_naming("web", "")], ..Default::default() }),
             if_revision: 0,
         };
-        let registry = slow(&world);
-        let first = ask("first");
-        let second = ask("second");
-        let setting = world.tasks.start(async move { registry.set_policy(first).await.is_ok() });
+
+        let registry = slow(&fixture);
+        let first = policy_request("first");
+        let second = policy_request("second");
+        let setting = fixture.tasks.start(async move { registry.set_policy(first).await.is_ok() });
         for _ in 0..calls {
-            world.tasks.step(&setting);
+            fixture.tasks.step(&setting);
         }
-        let registry = world.registry.clone();
+
+        let registry = fixture.registry.clone();
         run(async move { registry.set_policy(second).await }).ok();
-        world.tasks.settle();
-        let policies = world.store.keys(b"/_tenure/services/");
-        assert_eq!(policies.len(), 1, "behind call {calls}: {policies:?}");
+        fixture.tasks.settle();
+
+        let policies = fixture.store.keys(b"/_tenure/services/");
+        assert_eq!(policies.len(), 1, "after call {calls}: {policies:?}");
     }
 }

@@ -50,8 +50,8 @@ struct Lost {
 
 impl Entry {
     fn routable(&self) -> bool {
-        let serves = self.lost.is_none() && matches!(self.health, Health::Passing | Health::Warning);
-        serves && self.drain.is_none() && !self.maintenance
+        let healthy = self.lost.is_none() && matches!(self.health, Health::Passing | Health::Warning);
+        healthy && self.drain.is_none() && !self.maintenance
     }
 }
 
@@ -66,12 +66,17 @@ impl Reference {
 
     pub fn register(&mut self, request: &RegisterRequest) -> register_response::Outcome {
         use register_response::Outcome::{AlreadyRegistered, Deregistered, Registered, Superseded};
-        let wish = request.registration.clone().unwrap();
-        if self.tombstones.get(&wish.id).is_some_and(|(incarnation, _)| *incarnation >= wish.incarnation) {
+        let registration = request.registration.clone().unwrap();
+        if self
+            .tombstones
+            .get(&registration.id)
+            .is_some_and(|(incarnation, _)| *incarnation >= registration.incarnation)
+        {
             return Deregistered;
         }
+
         let now = self.now_ms;
-        let before = self.instances.remove(&wish.id);
+        let before = self.instances.remove(&registration.id);
         let mut entry = Entry {
             health: Health::Passing,
             alive_until: now + TTL_S * 1_000,
@@ -80,23 +85,26 @@ impl Reference {
             drain_until: 0,
             maintenance: before.as_ref().is_some_and(|before| before.maintenance),
             weight: before.as_ref().and_then(|before| before.weight),
-            registration: wish.clone(),
+            registration: registration.clone(),
         };
         if request.health() != Health::Unspecified {
             entry.health = request.health();
         }
+
         let mut outcome = Registered;
         if let Some(mut before) = before {
-            let there = &before.registration;
+            let existing = &before.registration;
             let alive = before.alive_until > now;
-            if (wish.incarnation, wish.sequence) < (there.incarnation, there.sequence) {
-                (entry, outcome) = (before, Superseded);
-            } else if wish.incarnation > there.incarnation && alive && !request.takeover {
-                (entry, outcome) = (before, AlreadyRegistered);
-            } else if wish == *there && alive {
+            if (registration.incarnation, registration.sequence) < (existing.incarnation, existing.sequence) {
+                entry = before;
+                outcome = Superseded;
+            } else if registration.incarnation > existing.incarnation && alive && !request.takeover {
+                entry = before;
+                outcome = AlreadyRegistered;
+            } else if registration == *existing && alive {
                 before.alive_until = entry.alive_until;
                 entry = before;
-            } else if wish.incarnation == there.incarnation {
+            } else if registration.incarnation == existing.incarnation {
                 if request.health() == Health::Unspecified {
                     entry.health = before.health;
                 }
@@ -104,7 +112,8 @@ impl Reference {
                 entry.drain_until = before.drain_until;
             }
         }
-        self.instances.insert(wish.id, entry);
+
+        self.instances.insert(registration.id, entry);
         self.settle();
         outcome
     }
@@ -124,21 +133,24 @@ impl Reference {
             }
             Some(_) | None => heartbeat_result::Outcome::NotRegistered,
         };
+
         self.settle();
         outcome
     }
 
     pub fn deregister(&mut self, id: &str, incarnation: i64) -> deregister_response::Outcome {
-        let there = self.instances.get(id).map(|entry| entry.registration.incarnation);
-        if there.is_some_and(|there| incarnation != 0 && there > incarnation) {
+        let existing = self.instances.get(id).map(|entry| entry.registration.incarnation);
+        if existing.is_some_and(|existing| incarnation != 0 && existing > incarnation) {
             return deregister_response::Outcome::Superseded;
         }
+
         self.instances.remove(id);
-        let buried = self.tombstones.get(id).map_or(0, |(incarnation, _)| *incarnation);
-        let latest = there.unwrap_or(0).max(incarnation).max(buried);
-        if there.is_some() || incarnation > buried {
+        let deregistered = self.tombstones.get(id).map_or(0, |(incarnation, _)| *incarnation);
+        let latest = existing.unwrap_or(0).max(incarnation).max(deregistered);
+        if existing.is_some() || incarnation > deregistered {
             self.tombstones.insert(id.to_owned(), (latest, self.now_ms + TTL_S * 1_000));
         }
+
         self.settle();
         deregister_response::Outcome::Deregistered
     }
@@ -149,10 +161,12 @@ impl Reference {
         let Some(entry) = self.instances.get_mut(id) else {
             return set_instance_response::Outcome::NotRegistered;
         };
-        let takes_out = matches!(change, Change::Drain(_) | Change::Maintenance(true));
-        if takes_out && entry.routable() && !force && others < MIN_AVAILABLE {
+
+        let stops_traffic = matches!(change, Change::Drain(_) | Change::Maintenance(true));
+        if stops_traffic && entry.routable() && !force && others < MIN_AVAILABLE {
             return set_instance_response::Outcome::MinAvailable;
         }
+
         match change {
             Change::Drain(wanted) => {
                 if entry.drain.as_ref() != Some(wanted) {
@@ -168,10 +182,10 @@ impl Reference {
     }
 
     pub fn end_protection(&mut self) -> bool {
-        let was = self.protected.is_some();
+        let was_protected = self.protected.is_some();
         self.protected = self.protected.map(|_| 0);
         self.settle();
-        was
+        was_protected
     }
 
     pub fn is_protected(&self) -> bool {
@@ -181,6 +195,7 @@ impl Reference {
     /// Applies everything that is due at the current time.
     fn settle(&mut self) {
         self.end_drains();
+
         let now = self.now_ms;
         if self.protected.is_some_and(|until| until <= now) {
             self.protected = None;
@@ -188,23 +203,27 @@ impl Reference {
                 entry.lost = Some(Lost { stays_until: now + DEREGISTER_AFTER_S * 1_000, lately_until: 0 });
             }
         }
-        let unheard = self.instances.values().filter(|entry| is_unheard(entry, now)).count();
-        let lately = self.instances.values().filter(|entry| is_lost_lately(entry, now)).count();
+
+        let overdue = self.instances.values().filter(|entry| is_unheard(entry, now)).count();
+        let recently_lost = self.instances.values().filter(|entry| is_lost_lately(entry, now)).count();
         let lost = self.instances.values().filter(|entry| entry.lost.is_some()).count();
-        let of = self.instances.len() - (lost - lately);
-        let mass = unheard + lately >= PROTECT_MIN && (unheard + lately) * 100 > of * MAX_LOSS_PERCENT;
-        if self.protected.is_none() && unheard > 0 && mass {
+        let total = self.instances.len() - (lost - recently_lost);
+        let is_mass_loss = overdue + recently_lost >= PROTECT_MIN
+            && (overdue + recently_lost) * 100 > total * MAX_LOSS_PERCENT;
+        if self.protected.is_none() && overdue > 0 && is_mass_loss {
             self.protected = Some(now + MAX_PROTECT_S * 1_000);
         }
+
         for entry in self.instances.values_mut() {
             if self.protected.is_some() && is_lost_lately(entry, now) {
                 entry.lost = None;
             } else if self.protected.is_none() && is_unheard(entry, now) {
-                let stays = DEREGISTER_AFTER_S * 1_000;
-                let lately = WINDOW_S * 1_000;
-                entry.lost = Some(Lost { stays_until: now + stays, lately_until: now + lately });
+                let retention_ms = DEREGISTER_AFTER_S * 1_000;
+                let window_ms = WINDOW_S * 1_000;
+                entry.lost = Some(Lost { stays_until: now + retention_ms, lately_until: now + window_ms });
             }
         }
+
         if self.protected.is_some() && !self.instances.values().any(|entry| is_unheard(entry, now)) {
             self.protected = None;
         }
@@ -212,17 +231,18 @@ impl Reference {
 
     fn end_drains(&mut self) {
         let now = self.now_ms;
-        let mut gone = Vec::new();
+        let mut deregistered = Vec::new();
         for (id, entry) in &mut self.instances {
             let due = entry.drain.as_ref().filter(|drain| !drain.over && entry.drain_until <= now).cloned();
             match due.map(|drain| (drain.end(), drain)) {
                 Some((End::StayOut, drain)) => entry.drain = Some(Drain { over: true, ..drain }),
                 Some((End::Return, _)) => entry.drain = None,
-                Some((End::Deregister, _)) => gone.push((id.clone(), entry.registration.incarnation)),
+                Some((End::Deregister, _)) => deregistered.push((id.clone(), entry.registration.incarnation)),
                 None => {}
             }
         }
-        for (id, incarnation) in gone {
+
+        for (id, incarnation) in deregistered {
             self.instances.remove(&id);
             self.tombstones.insert(id, (incarnation, now + TTL_S * 1_000));
         }
@@ -230,7 +250,7 @@ impl Reference {
 
     /// Returns the instances as consumers see them, without the fields that only the store knows.
     pub fn instances(&self) -> BTreeMap<String, Instance> {
-        let seen = self.instances.iter().map(|(id, entry)| {
+        let instances = self.instances.iter().map(|(id, entry)| {
             let health = if entry.lost.is_some() { Health::Lost } else { entry.health };
             let instance = Instance {
                 registration: Some(entry.registration.clone()),
@@ -244,7 +264,7 @@ impl Reference {
             };
             (id.clone(), instance)
         });
-        seen.collect()
+        instances.collect()
     }
 }
 

@@ -9,27 +9,27 @@ use super::world::{SERVICE, World, endpoint, instance};
 use crate::support::run;
 
 #[test]
-fn a_remote_instance_needs_a_check_and_starts_without_a_verdict() {
-    let mut world = World::with_steward();
+fn remote_instance_requires_a_health_check() {
+    let mut fixture = World::with_steward();
     let endpoints = vec![endpoint("", "10.0.0.9", 22)];
     let remote = Registration { remote: true, endpoints, ..instance("router", 1) };
-    let registry = world.registry.clone();
+    let registry = fixture.registry.clone();
     let request = RegisterRequest { registration: Some(remote.clone()), ..Default::default() };
-    let refused = run(async move { registry.register(request).await }).unwrap_err().to_string();
-    assert!(refused.contains("tenure policy service web --check tcp"), "{refused}");
+    let error = run(async move { registry.register(request).await }).unwrap_err().to_string();
+    assert!(error.contains("tenure policy service web --check tcp"), "{error}");
 
     let check = HealthCheck { question: Some(Question::Tcp(true)), every_s: 30, ..HealthCheck::default() };
-    world.set_policy(ServicePolicy { check: Some(check), ..ServicePolicy::default() });
-    let reply = world.register(remote);
+    fixture.set_policy(ServicePolicy { check: Some(check), ..ServicePolicy::default() });
+    let reply = fixture.register(remote);
     // Six intervals, but at most two minutes.
     assert_eq!((reply.ttl_s, reply.instance.unwrap().health()), (120, Health::Starting));
-    world.beat(["router".to_owned()], Health::Passing);
-    assert_eq!(world.routable(), 1);
+    fixture.beat(["router".to_owned()], Health::Passing);
+    assert_eq!(fixture.routable(), 1);
 
-    let nothing = ServicePolicy { check: Some(HealthCheck::default()), ..ServicePolicy::default() };
-    let registry = world.registry.clone();
+    let empty_check = ServicePolicy { check: Some(HealthCheck::default()), ..ServicePolicy::default() };
+    let registry = fixture.registry.clone();
     let service = SERVICE.to_owned();
-    let request = SetServicePolicyRequest { service, policy: Some(nothing), if_revision: 0 };
-    let refused = run(async move { registry.set_policy(request).await }).unwrap_err().to_string();
-    assert!(refused.contains("asks nothing"), "{refused}");
+    let request = SetServicePolicyRequest { service, policy: Some(empty_check), if_revision: 0 };
+    let error = run(async move { registry.set_policy(request).await }).unwrap_err().to_string();
+    assert!(error.contains("has no type"), "{error}");
 }

@@ -28,9 +28,9 @@ impl Primitives for Stepwise {
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
         pause().await;
-        let answer = self.0.txn(txn).await;
+        let response = self.0.txn(txn).await;
         pause().await;
-        answer
+        response
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -50,9 +50,9 @@ impl Primitives for Stepwise {
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
         pause().await;
-        let answer = self.0.keep_alive(lease).await;
+        let response = self.0.keep_alive(lease).await;
         pause().await;
-        answer
+        response
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {

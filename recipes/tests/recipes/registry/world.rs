@@ -31,24 +31,24 @@ pub struct World {
 impl World {
     pub fn new() -> World {
         let store = Store::default();
-        let calendar = Arc::new(AtomicI64::new(1_000_000));
-        let registry = Registry::new(store.clone(), Root::server(), supply(&calendar));
-        World { store, registry, tasks: Tasks::default(), calendar }
+        let wall_clock = Arc::new(AtomicI64::new(1_000_000));
+        let registry = Registry::new(store.clone(), Root::server(), supply(&wall_clock));
+        World { store, registry, tasks: Tasks::default(), calendar: wall_clock }
     }
 
     /// Creates a registry with a reconciler, which completes due transitions after each relevant
     /// change.
     pub fn with_steward() -> World {
-        let mut world = World::new();
-        world.tasks.start(reconciler(world.store.clone(), world.registry.clone()));
-        world.tasks.settle();
-        world
+        let mut fixture = World::new();
+        fixture.tasks.start(reconciler(fixture.store.clone(), fixture.registry.clone()));
+        fixture.tasks.settle();
+        fixture
     }
 
     pub fn with_policy(policy: ServicePolicy) -> World {
-        let world = World::with_steward();
-        world.set_policy(policy);
-        world
+        let fixture = World::with_steward();
+        fixture.set_policy(policy);
+        fixture
     }
 
     pub fn set_policy(&self, policy: ServicePolicy) {
@@ -92,9 +92,9 @@ impl World {
     }
 
     pub fn beat(&mut self, ids: impl IntoIterator<Item = String>, health: Health) -> Vec<HeartbeatResult> {
-        let beats: Vec<Heartbeat> = ids.into_iter().map(|id| beat(&id, 1, health)).collect();
+        let heartbeats: Vec<Heartbeat> = ids.into_iter().map(|id| beat(&id, 1, health)).collect();
         let registry = self.registry.clone();
-        let results = run(async move { registry.heartbeat(&beats).await.unwrap() });
+        let results = run(async move { registry.heartbeat(&heartbeats).await.unwrap() });
         self.tasks.settle();
         results
     }
@@ -125,6 +125,7 @@ impl World {
             force,
             if_revision: 0,
         };
+
         let registry = self.registry.clone();
         let reply = run(async move { registry.set_instance(request).await.unwrap() });
         self.tasks.settle();
@@ -142,15 +143,15 @@ impl World {
     }
 
     pub fn healths(&self) -> BTreeMap<String, (Health, bool)> {
-        self.lookup().into_iter().map(|(id, one)| (id, (one.health(), one.stale))).collect()
+        self.lookup().into_iter().map(|(id, instance)| (id, (instance.health(), instance.stale))).collect()
     }
 
     /// Starts a consumer that follows the service.
     pub fn consumer(&mut self) -> Consumer {
-        let seen = Consumer::default();
-        self.tasks.start(follow(self.registry.clone(), seen.clone(), 0));
+        let consumer = Consumer::default();
+        self.tasks.start(follow(self.registry.clone(), consumer.clone(), 0));
         self.tasks.settle();
-        seen
+        consumer
     }
 }
 
@@ -177,44 +178,49 @@ impl Consumer {
         self.0.lock().unwrap().clone()
     }
 
-    fn take(&self, told: Update) {
-        let mut seen = self.0.lock().unwrap();
-        match told {
+    fn take(&self, update: Update) {
+        let mut view = self.0.lock().unwrap();
+        match update {
             Update::Part(part) => {
-                let coming = seen.coming.get_or_insert_default();
-                coming.extend(part.into_iter().map(|instance| (id_of(&instance), instance)));
+                let partial = view.coming.get_or_insert_default();
+                partial.extend(part.into_iter().map(|instance| (id_of(&instance), instance)));
             }
             Update::End(revision) => {
-                assert!(revision >= seen.revision);
-                seen.instances = seen.coming.take().unwrap_or_default();
-                seen.revision = revision;
-                seen.snapshots += 1;
+                assert!(revision >= view.revision);
+                view.instances = view.coming.take().unwrap_or_default();
+                view.revision = revision;
+                view.snapshots += 1;
             }
-            Update::Resumed(revision) => assert_eq!(revision, seen.revision),
+            Update::Resumed(revision) => assert_eq!(revision, view.revision),
             Update::Delta(delta) => {
-                assert!(delta.revision > seen.revision, "a delta came late or twice");
-                seen.revision = delta.revision;
-                seen.deltas += 1;
+                assert!(delta.revision > view.revision, "a delta arrived out of order or twice");
+                view.revision = delta.revision;
+                view.deltas += 1;
+
                 let delta = delta.into_response();
                 for instance in delta.upserts {
-                    seen.instances.insert(id_of(&instance), instance);
+                    view.instances.insert(id_of(&instance), instance);
                 }
                 for removal in delta.removals {
-                    assert!(seen.instances.remove(&removal.id).is_some(), "{removal:?} was not there");
+                    assert!(
+                        view.instances.remove(&removal.id).is_some(),
+                        "removal of an unknown instance: {removal:?}"
+                    );
                     let reason = removal.reason();
-                    seen.removals.push((removal.id, reason));
+                    view.removals.push((removal.id, reason));
                 }
             }
             Update::Reset(_) => {
-                seen.coming = None;
-                seen.resets += 1;
+                view.coming = None;
+                view.resets += 1;
             }
         }
-        let routable = seen.instances.values().filter(|instance| instance.routable).count();
-        seen.fewest_routable = match seen.fewest_routable {
+
+        let routable = view.instances.values().filter(|instance| instance.routable).count();
+        view.fewest_routable = match view.fewest_routable {
             None if routable == 0 => None,
             None => Some(routable),
-            Some(fewest) => Some(fewest.min(routable)),
+            Some(min) => Some(min.min(routable)),
         };
     }
 }
@@ -227,9 +233,10 @@ pub async fn follow<P: Primitives>(
     let services = ServiceRange { which: Some(service_range::Which::Service(SERVICE.into())) };
     let request = WatchInstancesRequest { services: Some(services), after_revision, ..Default::default() };
     let mut follow = registry.follow(request).unwrap();
+
     loop {
         match follow.next().await {
-            Ok(told) => consumer.take(told),
+            Ok(update) => consumer.take(update),
             Err(failure) => return failure,
         }
     }
@@ -240,30 +247,32 @@ pub async fn reconciler<P: Primitives>(store: P, registry: Registry<P>) -> Failu
     let root = Root::server();
     let (from, to) = root.below(&[]);
     let mut changes = store.watch(from, to, 1).await.unwrap();
+
     loop {
         let change = match changes.next().await {
             Ok(change) => change,
             Err(failure) => return failure,
         };
+
         let events = change.events.iter().filter_map(|event| {
-            let deed = if event.r#type() == EventType::Put { KeyChange::Put } else { KeyChange::Deleted };
-            Some((&event.kv.as_ref()?.key[..], deed))
+            let kind = if event.r#type() == EventType::Put { KeyChange::Put } else { KeyChange::Deleted };
+            Some((&event.kv.as_ref()?.key[..], kind))
         });
-        for (service, looks) in affected(&root, events) {
-            for look in looks {
+        for (service, checks) in affected(&root, events) {
+            for check in checks {
                 // A failed attempt is repeated after the next relevant change.
-                let _ = registry.run_check(&service, look).await;
+                let _ = registry.run_check(&service, check).await;
             }
         }
     }
 }
 
-pub fn supply(calendar: &Arc<AtomicI64>) -> Dependencies {
+pub fn supply(wall_clock: &Arc<AtomicI64>) -> Dependencies {
     let leases = AtomicI64::new(1_000);
-    let calendar = calendar.clone();
+    let wall_clock = wall_clock.clone();
     Dependencies {
         lease: Arc::new(move || leases.fetch_add(1, Ordering::Relaxed)),
-        unix_ms: Arc::new(move || calendar.load(Ordering::Relaxed)),
+        unix_ms: Arc::new(move || wall_clock.load(Ordering::Relaxed)),
     }
 }
 

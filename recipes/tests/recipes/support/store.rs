@@ -76,11 +76,11 @@ impl Store {
         Store(Arc::new(Mutex::new(World { solo, ..World::default() })))
     }
 
-    /// Injects `fault` into a later transaction, after `behind` others have passed.
-    pub fn on_txn(&self, behind: usize, fault: Fault) {
-        let mut world = self.world();
-        let number = world.calls.txns + behind;
-        world.faults.insert(number, fault);
+    /// Injects `fault` into a later transaction, after `skip` others have passed.
+    pub fn on_txn(&self, skip: usize, fault: Fault) {
+        let mut server = self.world();
+        let number = server.calls.txns + skip;
+        server.faults.insert(number, fault);
     }
 
     /// Removes the faults that have not occurred.
@@ -110,13 +110,13 @@ impl Store {
     /// Ends a lease, as if it had expired.
     pub fn expire(&self, lease: i64) {
         self.world().change(|solo| {
-            let _gone_already = solo.lease_revoke(&LeaseRevokeRequest { id: lease });
+            let _already_revoked = solo.lease_revoke(&LeaseRevokeRequest { id: lease });
         });
     }
 
     pub fn compact(&self, revision: i64) {
         self.world().change(|solo| {
-            solo.compact(&CompactionRequest { revision, physical: false }).expect("compacts");
+            solo.compact(&CompactionRequest { revision, physical: false }).expect("compaction failed");
         });
     }
 
@@ -132,9 +132,9 @@ impl Store {
         kvs
     }
 
-    /// Gives access to the server itself, and wakes watchers if `act` changes it.
-    pub fn with<T>(&self, act: impl FnOnce(&mut Solo) -> T) -> T {
-        self.world().change(act)
+    /// Gives access to the server itself, and wakes watchers if `action` changes it.
+    pub fn with<T>(&self, action: impl FnOnce(&mut Solo) -> T) -> T {
+        self.world().change(action)
     }
 
     fn world(&self) -> MutexGuard<'_, World> {
@@ -143,11 +143,14 @@ impl Store {
 }
 
 impl World {
-    fn change<T>(&mut self, act: impl FnOnce(&mut Solo) -> T) -> T {
+    fn change<T>(&mut self, action: impl FnOnce(&mut Solo) -> T) -> T {
         let before = self.solo.revision();
-        let result = act(&mut self.solo);
+        let result = action(&mut self.solo);
+
         if self.solo.revision() != before || self.solo.machine().compacted().0 > 0 {
-            std::mem::take(&mut self.wakers).into_values().for_each(Waker::wake);
+            for waker in std::mem::take(&mut self.wakers).into_values() {
+                waker.wake();
+            }
         }
         result
     }
@@ -161,6 +164,7 @@ impl World {
             Some(Fault::Expires(lease)) => self.expire(lease),
             Some(Fault::ReplyLost | Fault::ExpiresAfter(_)) | None => {}
         }
+
         let mut txn = txn.clone();
         let mut revisions = Vec::new();
         for operation in &mut txn.success {
@@ -168,18 +172,20 @@ impl World {
                 revisions.extend(self.look_back(range));
             }
         }
-        let answer = self.change(|solo| solo.txn(&txn)).map_err(|refusal| self.failure(&refusal));
-        let answer = answer.map(|mut answer| {
-            answer.header = answer.header.map(|header| seen_at(header, revisions.first().copied()));
-            answer
+
+        let response = self.change(|solo| solo.txn(&txn)).map_err(|refusal| self.failure(&refusal));
+        let response = response.map(|mut response| {
+            response.header = response.header.map(|header| seen_at(header, revisions.first().copied()));
+            response
         });
+
         match fault {
             Some(Fault::ReplyLost) => Err(Failure::Unknown(Cause::NoQuorum.into())),
             Some(Fault::ExpiresAfter(lease)) => {
                 self.expire(lease);
-                answer
+                response
             }
-            _ => answer,
+            _ => response,
         }
     }
 
@@ -192,7 +198,7 @@ impl World {
 
     fn expire(&mut self, lease: i64) {
         self.change(|solo| {
-            let _gone_already = solo.lease_revoke(&LeaseRevokeRequest { id: lease });
+            let _already_revoked = solo.lease_revoke(&LeaseRevokeRequest { id: lease });
         });
     }
 
@@ -219,20 +225,22 @@ impl Primitives for Store {
     }
 
     async fn range(&self, mut range: RangeRequest) -> Result<RangeResponse, Failure> {
-        let mut world = self.world();
-        world.calls.ranges += 1;
-        let revision = world.look_back(&mut range);
-        let mut answer = world.solo.range(&range).map_err(|refusal| world.failure(&refusal))?;
-        answer.header = answer.header.map(|header| seen_at(header, revision));
-        world.calls.keys += answer.kvs.len();
-        Ok(answer)
+        let mut server = self.world();
+        server.calls.ranges += 1;
+
+        let revision = server.look_back(&mut range);
+        let mut response = server.solo.range(&range).map_err(|refusal| server.failure(&refusal))?;
+        response.header = response.header.map(|header| seen_at(header, revision));
+        server.calls.keys += response.kvs.len();
+        Ok(response)
     }
 
     async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<Watching, Failure> {
-        assert!(from > 0, "a watch begins at a revision");
-        let mut world = self.world();
-        world.calls.watches += 1;
-        let stream = world.solo.open_stream();
+        assert!(from > 0, "a watch needs a start revision");
+        let mut server = self.world();
+        server.calls.watches += 1;
+
+        let stream = server.solo.open_stream();
         let create = WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
@@ -240,36 +248,37 @@ impl Primitives for Store {
             ..Default::default()
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        world.solo.watch(stream, &request);
+        server.solo.watch(stream, &request);
         Ok(Watching { world: self.0.clone(), stream, ready: VecDeque::new(), ended: None })
     }
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
-        let mut world = self.world();
+        let mut server = self.world();
         let request = LeaseGrantRequest { id: lease, ttl: ttl_s };
-        let granted = world.change(|solo| solo.lease_grant(&request));
-        granted.map(|granted| granted.ttl).map_err(|refusal| world.failure(&refusal))
+        let granted = server.change(|solo| solo.lease_grant(&request));
+        granted.map(|granted| granted.ttl).map_err(|refusal| server.failure(&refusal))
     }
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
-        let answer = self.world().change(|solo| solo.lease_keep_alive(&LeaseKeepAliveRequest { id: lease }));
-        Ok((answer.ttl > 0).then_some(answer.ttl))
+        let response =
+            self.world().change(|solo| solo.lease_keep_alive(&LeaseKeepAliveRequest { id: lease }));
+        Ok((response.ttl > 0).then_some(response.ttl))
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
-        let mut world = self.world();
-        match world.change(|solo| solo.lease_revoke(&LeaseRevokeRequest { id: lease })) {
+        let mut server = self.world();
+        match server.change(|solo| solo.lease_revoke(&LeaseRevokeRequest { id: lease })) {
             Ok(_) => Ok(true),
             Err(Refusal::LeaseNotFound) => Ok(false),
-            Err(refusal) => Err(world.failure(&refusal)),
+            Err(refusal) => Err(server.failure(&refusal)),
         }
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
         let request = LeaseTimeToLiveRequest { id: lease, keys: false };
-        let answer = self.world().solo.lease_time_to_live(&request);
-        let left = TimeLeft { remaining_s: answer.ttl, granted_s: answer.granted_ttl };
-        Ok((answer.ttl >= 0).then_some(left))
+        let response = self.world().solo.lease_time_to_live(&request);
+        let remaining = TimeLeft { remaining_s: response.ttl, granted_s: response.granted_ttl };
+        Ok((response.ttl >= 0).then_some(remaining))
     }
 }
 
@@ -289,18 +298,20 @@ impl Changes for Watching {
     async fn next(&mut self) -> Result<Change, Failure> {
         poll_fn(|context| {
             let shared = self.world.clone();
-            let mut world = shared.lock().unwrap();
-            for response in world.solo.pull(self.stream) {
+            let mut server = shared.lock().unwrap();
+            for response in server.solo.pull(self.stream) {
                 self.take(response);
             }
+
             if let Some(change) = self.ready.pop_front() {
-                world.calls.changes += 1;
+                server.calls.changes += 1;
                 return Poll::Ready(Ok(change));
             }
             if let Some(failure) = &self.ended {
                 return Poll::Ready(Err(failure.clone()));
             }
-            world.wakers.insert(self.stream, context.waker().clone());
+
+            server.wakers.insert(self.stream, context.waker().clone());
             Poll::Pending
         })
         .await
@@ -315,6 +326,7 @@ impl Watching {
                 at => Failure::Compacted { at },
             });
         }
+
         for event in response.events {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             match self.ready.back_mut() {
@@ -327,9 +339,9 @@ impl Watching {
 
 impl Drop for Watching {
     fn drop(&mut self) {
-        if let Ok(mut world) = self.world.lock() {
-            world.solo.close_stream(self.stream);
-            world.wakers.remove(&self.stream);
+        if let Ok(mut server) = self.world.lock() {
+            server.solo.close_stream(self.stream);
+            server.wakers.remove(&self.stream);
         }
     }
 }

@@ -31,11 +31,12 @@ impl Tasks {
     /// Adds a task. It does not run before [`Tasks::settle`].
     pub fn start<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> Started<T> {
         let result = Arc::new(Mutex::new(None));
-        let place = result.clone();
+        let slot = result.clone();
         let future = Box::pin(async move {
             let value = future.await;
-            *place.lock().unwrap() = Some(value);
+            *slot.lock().unwrap() = Some(value);
         });
+
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         self.tasks.push(Task { future: Some(future), woken });
         Started { number: self.tasks.len() - 1, result }
@@ -43,23 +44,23 @@ impl Tasks {
 
     /// Runs the tasks until all of them have ended or wait. Returns whether any of them ran.
     pub fn settle(&mut self) -> bool {
-        let mut moved = false;
+        let mut progressed = false;
         for _ in 0..1_000_000 {
-            let Some(number) = self.tasks.iter().position(Task::can_go_on) else { return moved };
+            let Some(number) = self.tasks.iter().position(Task::can_go_on) else { return progressed };
             self.tasks[number].poll();
-            moved = true;
+            progressed = true;
         }
-        panic!("the tasks wake each other for ever");
+        panic!("livelock: the tasks keep waking each other");
     }
 
     /// Polls one task once, even if it has not been woken.
-    pub fn step<T>(&mut self, started: &Started<T>) {
-        self.tasks[started.number].poll();
+    pub fn step<T>(&mut self, handle: &Started<T>) {
+        self.tasks[handle.number].poll();
     }
 
-    /// Drops the task's future where it stands, as if its client had disappeared.
-    pub fn stop<T>(&mut self, started: &Started<T>) {
-        self.tasks[started.number].future = None;
+    /// Drops the task's future at its current await point, as if its client had disappeared.
+    pub fn stop<T>(&mut self, handle: &Started<T>) {
+        self.tasks[handle.number].future = None;
     }
 }
 
@@ -103,7 +104,7 @@ impl Wake for Woken {
 /// Runs a future that does not have to wait for others, and returns its result.
 pub fn run<T: 'static>(future: impl Future<Output = T> + 'static) -> T {
     let mut tasks = Tasks::default();
-    let started = tasks.start(future);
+    let handle = tasks.start(future);
     tasks.settle();
-    started.done()
+    handle.done()
 }

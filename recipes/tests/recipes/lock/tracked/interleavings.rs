@@ -119,7 +119,9 @@ impl World {
                 self.holders.borrow_mut().insert(session, Holder { finished: id, ..Holder::default() });
                 // Not among `calls`, since a client retries this until it succeeds.
                 let ending = self.ground.tasks.start(async move { end(store, session, id).await.unwrap() });
-                (0..choice % 32).for_each(|_| self.ground.tasks.step(&ending));
+                for _ in 0..choice % 32 {
+                    self.ground.tasks.step(&ending);
+                }
             }
             28..32 => self.start(async move { Ok(reconcile(store).await?) }),
             32 => self.start(async move { Ok(revocation::start_timers(&store, &root(), session).await?) }),
@@ -152,7 +154,7 @@ impl World {
         });
     }
 
-    /// Ends every acquisition while earlier requests are still on their way.
+    /// Ends every acquisition while earlier requests are still in flight.
     fn finish(&mut self) {
         for (session, holder) in self.holders.borrow().clone() {
             self.ground.run(|store| end(store, session, holder.finished + 1)).unwrap();
@@ -170,18 +172,18 @@ proptest! {
         kind in prop::sample::select(&KINDS[..]),
         actions in prop::collection::vec((0..200u8, 0..960usize), 200..1_500),
     ) {
-        let ground = Ground::with_sessions(&SESSIONS);
-        let mut world = World { ground, kind, now_ms: 0, holders: Rc::default(), calls: Vec::new() };
+        let fixture = Ground::with_sessions(&SESSIONS);
+        let mut simulation = World { ground: fixture, kind, now_ms: 0, holders: Rc::default(), calls: Vec::new() };
         for (step, (action, choice)) in actions.into_iter().enumerate() {
-            world.act(step, action, choice);
-            let holders = world.holders.borrow();
-            let active = holders.values().filter(|holder| holder.deadline_ms > world.now_ms);
-            prop_assert!(active.count() <= 1, "at {} ms: {holders:?}", world.now_ms);
+            simulation.act(step, action, choice);
+            let holders = simulation.holders.borrow();
+            let active = holders.values().filter(|holder| holder.deadline_ms > simulation.now_ms);
+            prop_assert!(active.count() <= 1, "at {} ms: {holders:?}", simulation.now_ms);
         }
 
-        world.finish();
-        world.ground.run(|store| async move { store.grant(9, 10).await.unwrap() });
-        prop_assert!(world.ground.run(|store| kind.acquire(store, 9, 1)).unwrap().is_some());
-        prop_assert_eq!(world.ground.store.keys(b"/_tenure/revoked/"), []);
+        simulation.finish();
+        simulation.ground.run(|store| async move { store.grant(9, 10).await.unwrap() });
+        prop_assert!(simulation.ground.run(|store| kind.acquire(store, 9, 1)).unwrap().is_some());
+        prop_assert_eq!(simulation.ground.store.keys(b"/_tenure/revoked/"), []);
     }
 }

@@ -2,7 +2,7 @@
 //! stops at the next request. Its state therefore follows from its responses, and a state of
 //! several clients consists of a store and each client's responses. No client runs in between.
 //!
-//! A client's knowledge is what it was told since it last started over. It does so where its script
+//! A client's knowledge consists of its responses since it last started over. It does so where its script
 //! says so ([`Gated::knows`]), and after a conflict in one of its transactions, because recipes
 //! then read again and remember nothing. What it achieved by earlier transactions is never
 //! forgotten. A client that has ended knows only its outcome.
@@ -75,7 +75,7 @@ pub struct Standing {
 #[derive(Clone, Default)]
 pub struct Knowledge {
     pub told: Vec<u8>,
-    /// The part of `told` that remains after a conflict.
+    /// The part of `received` that remains after a conflict.
     pub achieved: Vec<u8>,
     /// Number of conflicts since the last successful transaction.
     pub overtaken: u32,
@@ -105,9 +105,9 @@ pub struct GatedWatching {
 }
 
 /// Returns the state of a client that has received these responses.
-pub fn stand(script: &Script, told: Vec<Answer>, forgetful: bool) -> Standing {
-    let client = Gated::told(told);
-    client.gate().forgetful = forgetful;
+pub fn stand(script: &Script, responses: Vec<Answer>, forget_txns: bool) -> Standing {
+    let client = Gated::told(responses);
+    client.gate().forgetful = forget_txns;
     let mut future = script(client.clone());
     match client.go_on(&mut future) {
         Some(outcome) => Standing { outcome: Some(outcome), ..Standing::default() },
@@ -115,20 +115,22 @@ pub fn stand(script: &Script, told: Vec<Answer>, forgetful: bool) -> Standing {
     }
 }
 
-/// Runs a client to its end, with the responses from `answer`.
+/// Runs a client to its end, with the responses from `respond`.
 pub fn play<T, F: Future<Output = T> + 'static>(
-    act: &impl Fn(Gated) -> F,
-    mut answer: impl FnMut(&Ask) -> Answer,
+    action: &impl Fn(Gated) -> F,
+    mut respond: impl FnMut(&Ask) -> Answer,
 ) -> T {
     let client = Gated::told(Vec::new());
-    let mut future: Pin<Box<dyn Future<Output = T>>> = Box::pin(act(client.clone()));
+    let mut future: Pin<Box<dyn Future<Output = T>>> = Box::pin(action(client.clone()));
+
     loop {
         if let Some(value) = client.go_on(&mut future) {
             return value;
         }
-        let ask = client.gate().stands.asks.take().expect("it waits for an answer");
-        let answer = answer(&ask);
-        client.gate().told.push(answer);
+
+        let request = client.gate().stands.asks.take().expect("a blocked client has a pending request");
+        let response = respond(&request);
+        client.gate().told.push(response);
     }
 }
 
@@ -172,8 +174,8 @@ fn changes(txn: &TxnRequest) -> bool {
 impl Answer {
     pub fn bytes(&self) -> Vec<u8> {
         match self {
-            Answer::Range(Ok(answer)) => answer.encode_to_vec(),
-            Answer::Txn(Ok(answer)) => answer.encode_to_vec(),
+            Answer::Range(Ok(response)) => response.encode_to_vec(),
+            Answer::Txn(Ok(response)) => response.encode_to_vec(),
             Answer::Change(change) => change_bytes(change),
             other => format!("{other:?}").into_bytes(),
         }
@@ -182,65 +184,70 @@ impl Answer {
 
 pub fn change_bytes(change: &Change) -> Vec<u8> {
     let mut bytes = change.revision.to_string().into_bytes();
-    change.events.iter().for_each(|event| add(&mut bytes, &event.encode_to_vec()));
+    for event in &change.events {
+        add(&mut bytes, &event.encode_to_vec());
+    }
     bytes
 }
 
-fn add(all: &mut Vec<u8>, more: &[u8]) {
-    all.extend((more.len() as u32).to_be_bytes());
-    all.extend(more);
+fn add(buffer: &mut Vec<u8>, field: &[u8]) {
+    buffer.extend((field.len() as u32).to_be_bytes());
+    buffer.extend(field);
 }
 
 impl Gate {
-    fn answer(&mut self, ask: &Ask) -> Option<Answer> {
-        if ask.waits() && !std::mem::replace(&mut self.waited, true) {
+    fn answer(&mut self, request: &Ask) -> Option<Answer> {
+        if request.waits() && !std::mem::replace(&mut self.waited, true) {
             return None;
         }
-        let Some(answer) = self.told.get(self.at).cloned() else {
-            self.stands.asks = Some(ask.clone());
+        let Some(response) = self.told.get(self.at).cloned() else {
+            self.stands.asks = Some(request.clone());
             return None;
         };
+
         self.at += 1;
         self.waited = false;
         self.stands.asks = None;
-        self.stands.reading = ask.reads();
-        self.learn(ask, &answer);
-        Some(answer)
+        self.stands.reading = request.reads();
+        self.learn(request, &response);
+        Some(response)
     }
 
-    fn learn(&mut self, ask: &Ask, answer: &Answer) {
-        let Knowledge { told, achieved, overtaken } = &mut self.stands.knowledge;
-        let (true, Answer::Txn(answer)) = (ask.attempt().is_some(), answer) else {
-            return add(told, &answer.bytes());
+    fn learn(&mut self, request: &Ask, response: &Answer) {
+        let Knowledge { told: received, achieved: committed, overtaken: conflicts } =
+            &mut self.stands.knowledge;
+        let (true, Answer::Txn(response)) = (request.attempt().is_some(), response) else {
+            return add(received, &response.bytes());
         };
-        match answer {
-            Ok(done) if done.succeeded => {
+
+        match response {
+            Ok(txn) if txn.succeeded => {
                 if self.forgetful {
-                    achieved.clone_from(&self.known);
-                    add(achieved, b"done");
+                    committed.clone_from(&self.known);
+                    add(committed, b"done");
                 } else {
-                    add(achieved, &ask.bytes());
-                    add(achieved, &done.encode_to_vec());
+                    add(committed, &request.bytes());
+                    add(committed, &txn.encode_to_vec());
                 }
-                *overtaken = 0;
-                told.clone_from(achieved);
+                *conflicts = 0;
+                received.clone_from(committed);
             }
             Ok(_) => {
-                *overtaken += 1;
-                told.clone_from(achieved);
-                add(told, b"overtaken");
+                *conflicts += 1;
+                received.clone_from(committed);
+                add(received, b"conflict");
             }
             Err(failure) => {
-                told.clone_from(achieved);
-                add(told, failure.to_string().as_bytes());
+                received.clone_from(committed);
+                add(received, failure.to_string().as_bytes());
             }
         }
     }
 }
 
 impl Gated {
-    fn told(told: Vec<Answer>) -> Gated {
-        Gated(Arc::new(Mutex::new(Gate { told, ..Gate::default() })))
+    fn told(responses: Vec<Answer>) -> Gated {
+        Gated(Arc::new(Mutex::new(Gate { told: responses, ..Gate::default() })))
     }
 
     fn gate(&self) -> MutexGuard<'_, Gate> {
@@ -252,38 +259,38 @@ impl Gated {
         for _ in 0..10_000 {
             if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 let gate = self.gate();
-                assert!(gate.at == gate.told.len(), "a script does the same each time");
+                assert!(gate.at == gate.told.len(), "the script is not deterministic");
                 return Some(value);
             }
             if self.gate().stands.asks.is_some() {
                 return None;
             }
         }
-        panic!("a script waits for something else than the store");
+        panic!("the script waits for something other than the store");
     }
 
-    /// Marks the point where the script starts over. Of all earlier responses, only `what` still
+    /// Marks the point where the script starts over. Of all earlier responses, only `state` still
     /// matters.
-    pub fn knows(&self, what: &impl fmt::Debug) {
+    pub fn knows(&self, state: &impl fmt::Debug) {
         let mut gate = self.gate();
-        let known = format!("{what:?}").into_bytes();
-        gate.known.clone_from(&known);
-        gate.stands.knowledge = Knowledge { told: known.clone(), achieved: known, overtaken: 0 };
+        let checkpoint = format!("{state:?}").into_bytes();
+        gate.known.clone_from(&checkpoint);
+        gate.stands.knowledge = Knowledge { told: checkpoint.clone(), achieved: checkpoint, overtaken: 0 };
         gate.stands.reading = false;
     }
 
     /// Returns whether the client is about to send a request other than a wait for a change.
     pub fn is_asking(&self) -> bool {
-        self.gate().stands.asks.as_ref().is_some_and(|ask| !ask.waits())
+        self.gate().stands.asks.as_ref().is_some_and(|request| !request.waits())
     }
 
     /// Waits until a session has ended. All ends since the last call are reported as one.
     pub async fn rung(&self) {
-        self.ask(Ask::Bell).await;
+        self.call(Ask::Bell).await;
     }
 
-    async fn ask(&self, ask: Ask) -> Answer {
-        poll_fn(|_| self.gate().answer(&ask).map_or(Poll::Pending, Poll::Ready)).await
+    async fn call(&self, request: Ask) -> Answer {
+        poll_fn(|_| self.gate().answer(&request).map_or(Poll::Pending, Poll::Ready)).await
     }
 }
 
@@ -296,16 +303,16 @@ impl fmt::Debug for Gated {
 
 impl fmt::Debug for GatedWatching {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("GatedWatching")
+        f.write_str("GatedWatch")
     }
 }
 
 /// Sends a request and unwraps the response, which must be of the matching kind.
-macro_rules! answered {
-    ($client:expr, $ask:expr, $kind:path) => {
-        match $client.ask($ask).await {
-            $kind(answer) => answer,
-            other => panic!("another question's answer: {other:?}"),
+macro_rules! call {
+    ($client:expr, $request:expr, $kind:path) => {
+        match $client.call($request).await {
+            $kind(response) => response,
+            other => panic!("unexpected response type: {other:?}"),
         }
     };
 }
@@ -314,11 +321,11 @@ impl Primitives for Gated {
     type Changes = GatedWatching;
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
-        answered!(self, Ask::Txn(txn), Answer::Txn)
+        call!(self, Ask::Txn(txn), Answer::Txn)
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
-        answered!(self, Ask::Range(range), Answer::Range)
+        call!(self, Ask::Range(range), Answer::Range)
     }
 
     /// Registers the watch without a request. Since it starts at a given revision, its events do
@@ -332,26 +339,26 @@ impl Primitives for Gated {
     }
 
     async fn grant(&self, lease: i64, _ttl_s: i64) -> Result<i64, Failure> {
-        answered!(self, Ask::Grant(lease), Answer::Granted)
+        call!(self, Ask::Grant(lease), Answer::Granted)
     }
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
-        Ok(answered!(self, Ask::KeepAlive(lease), Answer::KeptAlive))
+        Ok(call!(self, Ask::KeepAlive(lease), Answer::KeptAlive))
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
-        Ok(answered!(self, Ask::Revoke(lease), Answer::Revoked))
+        Ok(call!(self, Ask::Revoke(lease), Answer::Revoked))
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        Ok(answered!(self, Ask::TimeToLive(lease), Answer::Left))
+        Ok(call!(self, Ask::TimeToLive(lease), Answer::Left))
     }
 }
 
 impl Changes for GatedWatching {
     async fn next(&mut self) -> Result<Change, Failure> {
         let (key, range_end, from) = self.client.gate().stands.watches[&self.number].clone();
-        let change = answered!(self.client, Ask::Next { key, range_end, from }, Answer::Change);
+        let change = call!(self.client, Ask::Next { key, range_end, from }, Answer::Change);
         if let Some((_, _, from)) = self.client.gate().stands.watches.get_mut(&self.number) {
             *from = change.revision + 1;
         }

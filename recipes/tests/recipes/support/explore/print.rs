@@ -1,8 +1,8 @@
 //! Fingerprints of states that do not depend on absolute revisions. Recipes depend on the order of
-//! revisions and on whether one directly follows another (`looked - 1`, `revision + 1`). They do
+//! revisions and on whether one directly follows another (`revision - 1`, `revision + 1`). They do
 //! not depend on how large revisions are or how many unrelated ones lie between. States that differ
 //! only in that have the same future, so only one of them is explored. For the fingerprint, each
-//! revision is replaced by its place in the order of all revisions in the state, and gaps larger
+//! revision is replaced by its rank in the order of all revisions in the state, and gaps larger
 //! than two count as three.
 //!
 //! Revisions are recognised by their size, in each notation that recipes use for numbers: protobuf
@@ -26,7 +26,7 @@ pub struct Print {
     revisions: Vec<i64>,
 }
 
-/// Fingerprint of a state, composed of prints.
+/// Fingerprint of a state, composed of digests.
 #[derive(Default)]
 pub struct Portrait {
     hasher: DefaultHasher,
@@ -37,19 +37,21 @@ impl Print {
     pub fn of(bytes: &[u8]) -> Print {
         let mut hasher = DefaultHasher::new();
         let mut revisions = Vec::new();
-        let mut plain = 0;
-        let mut at = 0;
-        while at < bytes.len() {
-            let Some((revision, len)) = revision_at(&bytes[at..]) else {
-                at += 1;
+        let mut literal_start = 0;
+        let mut offset = 0;
+
+        while offset < bytes.len() {
+            let Some((revision, len)) = revision_at(&bytes[offset..]) else {
+                offset += 1;
                 continue;
             };
-            bytes[plain..at].hash(&mut hasher);
+            bytes[literal_start..offset].hash(&mut hasher);
             revisions.push(revision);
-            at += len;
-            plain = at;
+            offset += len;
+            literal_start = offset;
         }
-        bytes[plain..].hash(&mut hasher);
+
+        bytes[literal_start..].hash(&mut hasher);
         Print { shape: hasher.finish(), revisions }
     }
 }
@@ -75,51 +77,63 @@ fn revision_at(bytes: &[u8]) -> Option<(i64, usize)> {
 }
 
 impl Portrait {
-    pub fn add(&mut self, print: &Print) {
-        (print.shape, print.revisions.len()).hash(&mut self.hasher);
-        self.revisions.extend(&print.revisions);
+    pub fn add(&mut self, digest: &Print) {
+        (digest.shape, digest.revisions.len()).hash(&mut self.hasher);
+        self.revisions.extend(&digest.revisions);
     }
 
-    pub fn say(&mut self, what: &impl Hash) {
-        what.hash(&mut self.hasher);
+    pub fn say(&mut self, value: &impl Hash) {
+        value.hash(&mut self.hasher);
     }
 
     /// Returns the fingerprint as a number. `now` is the store's revision, which the next write
     /// will follow.
     pub fn finish(mut self, now: i64) -> u64 {
-        assert!(now - FIRST_REVISION < REVISIONS_MAX, "a path of few clients has so many revisions");
+        assert!(now - FIRST_REVISION < REVISIONS_MAX, "the path has too many revisions");
+
         self.revisions.push(now);
         let mut order = self.revisions.clone();
         order.sort_unstable();
         order.dedup();
-        let mut places = vec![0; order.len()];
-        for (at, pair) in order.windows(2).enumerate() {
-            places[at + 1] = places[at] + (pair[1] - pair[0]).min(GAP_MAX);
+
+        let mut ranks = vec![0; order.len()];
+        for (index, pair) in order.windows(2).enumerate() {
+            ranks[index + 1] = ranks[index] + (pair[1] - pair[0]).min(GAP_MAX);
         }
+
         for revision in &self.revisions {
-            let at = order.binary_search(revision).expect("all are in order");
-            places[at].hash(&mut self.hasher);
+            let index = order.binary_search(revision).expect("every revision is in the sorted list");
+            ranks[index].hash(&mut self.hasher);
         }
         self.hasher.finish()
     }
 }
 
 #[test]
-fn revisions_are_known_by_sight_and_only_their_order_counts() {
+fn fingerprint_depends_only_on_revision_order() {
     let text = |revision: i64| {
         let mut bytes = format!("k/{revision:016x}/{revision}=").into_bytes();
         prost::encoding::encode_varint(revision as u64, &mut bytes);
         bytes
     };
-    let portrait = |revisions: &[i64], now: i64| {
-        let mut portrait = Portrait::default();
-        revisions.iter().for_each(|revision| portrait.add(&Print::of(&text(*revision))));
-        portrait.finish(now)
+    let fingerprint = |revisions: &[i64], now: i64| {
+        let mut fingerprint = Portrait::default();
+        for revision in revisions {
+            fingerprint.add(&Print::of(&text(*revision)));
+        }
+        fingerprint.finish(now)
     };
+
     let first = FIRST_REVISION;
     assert_eq!(Print::of(&text(first + 7)).revisions, [first + 7; 3]);
-    assert_eq!(portrait(&[first, first + 9], first + 30), portrait(&[first + 2, first + 7], first + 11));
-    assert_ne!(portrait(&[first, first + 9], first + 30), portrait(&[first + 9, first], first + 30));
-    assert_ne!(portrait(&[first, first + 9], first + 30), portrait(&[first + 8, first + 9], first + 30));
-    assert_ne!(portrait(&[first], first), portrait(&[first], first + 1));
+    assert_eq!(
+        fingerprint(&[first, first + 9], first + 30),
+        fingerprint(&[first + 2, first + 7], first + 11)
+    );
+    assert_ne!(fingerprint(&[first, first + 9], first + 30), fingerprint(&[first + 9, first], first + 30));
+    assert_ne!(
+        fingerprint(&[first, first + 9], first + 30),
+        fingerprint(&[first + 8, first + 9], first + 30)
+    );
+    assert_ne!(fingerprint(&[first], first), fingerprint(&[first], first + 1));
 }

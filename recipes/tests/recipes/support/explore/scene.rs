@@ -1,4 +1,4 @@
-//! A store and its clients under the control of a test, which chooses what happens next. Scenes are
+//! A store and its clients under the control of a test, which chooses what happens next. States are
 //! values, so that a test can continue from each of them in every possible way.
 
 use std::cell::RefCell;
@@ -32,9 +32,9 @@ pub struct Scene {
     /// Leases that may end.
     pub mortal: Vec<i64>,
     deaths: usize,
-    /// A session has ended, and the reconciler has not been told yet.
+    /// A session has ended, and the reconciler has not been notified yet.
     rung: bool,
-    /// All requests and session ends that led to this scene.
+    /// All requests and session ends that led to this state.
     pub story: Story,
     troupe: Rc<RefCell<Troupe>>,
     rules: Rc<Rules>,
@@ -64,9 +64,9 @@ pub struct Rules {
 pub type Forgotten = fn(&KeyValue, &dyn Fn(usize) -> bool) -> bool;
 
 /// Returns whether a change of this key matters to a client, given by number, that has not been
-/// told of it yet.
+/// notified of it yet.
 pub type Minded = fn(&KeyValue, usize) -> bool;
-/// A planted mistake: returns the store's response in place of the correct one.
+/// A planted bug: returns the store's response in place of the correct one.
 pub type Planted = fn(&mut Shelf, &Ask) -> Option<Answer>;
 
 impl Scene {
@@ -83,32 +83,34 @@ impl Scene {
         }
     }
 
-    /// Adds a client. If it is `important`, it must end on every path.
+    /// Adds a client. If it is `must_finish`, it must end on every path.
     pub fn client<T: Debug + Send + Sync + 'static, F: Future<Output = T> + 'static>(
         &mut self,
-        important: bool,
-        act: impl Fn(Gated) -> F + 'static,
+        must_finish: bool,
+        action: impl Fn(Gated) -> F + 'static,
     ) {
         let script: Script = Box::new(move |store| {
-            let acting = act(store);
+            let future = action(store);
             Box::pin(async move {
-                let value = acting.await;
-                let words = format!("{value:?}");
-                Outcome(Arc::new(value), words)
+                let value = future.await;
+                let text = format!("{value:?}");
+                Outcome(Arc::new(value), text)
             })
         });
+
         let number = self.clients.len();
         let client = {
-            let mut troupe = self.troupe.borrow_mut();
-            // Clones of a scene share the scripts. If another clone has added a client with this
+            let mut cache = self.troupe.borrow_mut();
+            // Clones of a state share the scripts. If another clone has added a client with this
             // number, the new client replaces it.
-            troupe.scripts.truncate(number);
-            troupe.scripts.push(script);
-            if important {
-                troupe.important.insert(number);
+            cache.scripts.truncate(number);
+            cache.scripts.push(script);
+            if must_finish {
+                cache.important.insert(number);
             }
-            troupe.client(number, Vec::new())
+            cache.client(number, Vec::new())
         };
+
         self.clients.push(client);
         self.settle();
     }
@@ -118,11 +120,11 @@ impl Scene {
     pub fn client_of<T: Debug + Send + Sync + 'static, F: Future<Output = T> + 'static>(
         &mut self,
         session: i64,
-        act: impl Fn(Gated) -> F + 'static,
+        action: impl Fn(Gated) -> F + 'static,
     ) {
         self.open(session);
         self.troupe.borrow_mut().owners.insert(session, self.clients.len());
-        self.client(true, act);
+        self.client(true, action);
     }
 
     /// Opens a session that may end.
@@ -133,23 +135,23 @@ impl Scene {
     }
 
     /// Runs a client to its end before the exploration begins.
-    pub fn prepare<T: 'static, F: Future<Output = T> + 'static>(&mut self, act: impl Fn(Gated) -> F) -> T {
-        play(&act, |ask| {
-            self.story.add(Deed::Prepared(ask.clone()));
-            self.store.answer(ask).expect("nobody else will change anything")
+    pub fn prepare<T: 'static, F: Future<Output = T> + 'static>(&mut self, action: impl Fn(Gated) -> F) -> T {
+        play(&action, |request| {
+            self.story.add(Deed::Prepared(request.clone()));
+            self.store.answer(request).expect("a setup client must not wait")
         })
     }
 
-    /// Adds a client that runs `act` whenever a session has ended, like the reconciler of a server.
-    pub fn reconciler<F: Future<Output = ()> + 'static>(&mut self, act: impl Fn(Gated) -> F + 'static) {
-        let act = Rc::new(act);
+    /// Adds a client that runs `action` whenever a session has ended, like the reconciler of a server.
+    pub fn reconciler<F: Future<Output = ()> + 'static>(&mut self, action: impl Fn(Gated) -> F + 'static) {
+        let action = Rc::new(action);
         self.client(false, move |store| {
-            let act = act.clone();
+            let action = action.clone();
             async move {
                 loop {
                     store.knows(&"nothing");
                     store.rung().await;
-                    act(store.clone()).await;
+                    action(store.clone()).await;
                 }
             }
         });
@@ -157,8 +159,8 @@ impl Scene {
 
     /// Returns the important clients that have not ended.
     pub fn unfinished(&self) -> Vec<usize> {
-        let troupe = self.troupe.borrow();
-        troupe.important.iter().copied().filter(|client| !self.has_ended(*client)).collect()
+        let cache = self.troupe.borrow();
+        cache.important.iter().copied().filter(|client| !self.has_ended(*client)).collect()
     }
 
     /// Returns the result of a client, or `None` if it has not ended.
@@ -173,17 +175,18 @@ impl Scene {
         if steps.is_empty() && self.unfinished().is_empty() {
             return steps;
         }
-        let may_die = self.deaths < self.rules.deaths_max;
-        let deaths = self.mortal().filter(|_| may_die).map(Choice::Expire).collect::<Vec<_>>();
-        steps.into_iter().chain(deaths).collect()
+
+        let may_expire = self.deaths < self.rules.deaths_max;
+        let expirations = self.mortal().filter(|_| may_expire).map(Choice::Expire).collect::<Vec<_>>();
+        steps.into_iter().chain(expirations).collect()
     }
 
     /// Returns the choices that must be followed to see every order of events. A transaction that
     /// will conflict whenever it is tried changes nothing, so it is enough to try it at once.
     pub fn choices_that_matter(&self) -> Vec<Choice> {
-        let passed = |ask: &Ask| ask.attempt().is_some_and(|txn| self.has_passed(txn));
-        let passed = self.asking().find(|(_, ask)| passed(ask));
-        passed.map_or_else(|| self.choices(), |(client, _)| vec![Choice::Step(client)])
+        let must_conflict = |request: &Ask| request.attempt().is_some_and(|txn| self.has_passed(txn));
+        let conflicting = self.asking().find(|(_, request)| must_conflict(request));
+        conflicting.map_or_else(|| self.choices(), |(client, _)| vec![Choice::Step(client)])
     }
 
     /// Returns whether an important client has not ended although no client has a call to make.
@@ -193,40 +196,41 @@ impl Scene {
 
     /// Performs the client's next call. Returns false if it is not about to make one.
     pub fn step(&mut self, client: usize) -> bool {
-        let about_to = self.asking().any(|(asking, _)| asking == client);
-        if about_to {
+        let has_call = self.asking().any(|(caller, _)| caller == client);
+        if has_call {
             self.follow(Choice::Step(client));
         }
-        about_to
+        has_call
     }
 
     pub fn after(&self, choice: Choice) -> Scene {
-        let mut scene = self.clone();
-        scene.follow(choice);
-        scene
+        let mut state = self.clone();
+        state.follow(choice);
+        state
     }
 
     pub fn follow(&mut self, choice: Choice) {
         match choice {
             Choice::Step(client) => loop {
                 let before = self.clients[client].clone();
-                let ask = before.stands.asks.as_ref().expect("only who asks is answered");
+                let request = before.stands.asks.as_ref().expect("a scheduled client has a pending request");
                 self.story.add(Deed::Asked(client, before.clone()));
-                let answer = match self.rules.planted {
-                    Some(planted) => planted(&mut self.store, ask),
-                    None => self.store.answer(ask),
+                let response = match self.rules.planted {
+                    Some(planted) => planted(&mut self.store, request),
+                    None => self.store.answer(request),
                 };
-                self.tell(client, answer.expect("only who waits for others is not answered at once"));
+                self.tell(client, response.expect("a scheduled request does not wait"));
                 self.settle();
-                let stands = &self.clients[client].stands;
-                let reads_on = stands.reading && stands.asks.as_ref().is_some_and(Ask::reads);
-                if !(self.rules.whole_looks && reads_on) {
+
+                let state = &self.clients[client].stands;
+                let keeps_reading = state.reading && state.asks.as_ref().is_some_and(Ask::reads);
+                if !(self.rules.whole_looks && keeps_reading) {
                     break;
                 }
             },
             Choice::Expire(lease) => {
                 self.deaths += 1;
-                self.mortal.retain(|mortal| *mortal != lease);
+                self.mortal.retain(|other| *other != lease);
                 self.story.add(Deed::Ended(lease));
                 self.store.expire(lease);
                 self.rung = true;
@@ -238,31 +242,31 @@ impl Scene {
     /// Delivers all pending changes to the clients that wait for them. This can happen at once,
     /// because it has no effect that other clients could see.
     fn settle(&mut self) {
-        while let Some((client, answer)) = self.due() {
-            self.tell(client, answer);
+        while let Some((client, response)) = self.due() {
+            self.tell(client, response);
         }
     }
 
     fn due(&mut self) -> Option<(usize, Answer)> {
         for (number, client) in self.clients.iter().enumerate() {
-            let answer = match &client.stands.asks {
+            let response = match &client.stands.asks {
                 Some(Ask::Bell) if self.rung => {
                     self.rung = false;
                     Some(Answer::Rung)
                 }
-                Some(ask @ Ask::Next { .. }) => self.store.answer(ask),
+                Some(request @ Ask::Next { .. }) => self.store.answer(request),
                 _ => None,
             };
-            if let Some(answer) = answer {
-                return Some((number, answer));
+            if let Some(response) = response {
+                return Some((number, response));
             }
         }
         None
     }
 
-    fn tell(&mut self, number: usize, answer: Answer) {
+    fn tell(&mut self, number: usize, response: Answer) {
         let before = self.clients[number].clone();
-        self.clients[number] = self.troupe.borrow_mut().behind(&before, answer);
+        self.clients[number] = self.troupe.borrow_mut().behind(&before, response);
     }
 
     fn has_ended(&self, client: usize) -> bool {
@@ -270,9 +274,10 @@ impl Scene {
     }
 
     fn asking(&self) -> impl Iterator<Item = (usize, &Ask)> {
-        let asks = |client: &'_ Rc<Client>| client.stands.asks.as_ref().is_some_and(|ask| !ask.waits());
-        let asking = self.clients.iter().enumerate().filter(move |(_, client)| asks(client));
-        asking.filter_map(|(number, client)| Some((number, client.stands.asks.as_ref()?)))
+        let has_call =
+            |client: &'_ Rc<Client>| client.stands.asks.as_ref().is_some_and(|request| !request.waits());
+        let callers = self.clients.iter().enumerate().filter(move |(_, client)| has_call(client));
+        callers.filter_map(|(number, client)| Some((number, client.stands.asks.as_ref()?)))
     }
 
     /// Returns whether the end of this lease could affect any client.
@@ -289,69 +294,79 @@ impl Scene {
     fn has_passed(&self, txn: &TxnRequest) -> bool {
         txn.compare.iter().any(|compare| {
             let kv = self.store.get(&compare.key);
-            let (asked, now) = match compare.target_union {
-                Some(TargetUnion::ModRevision(asked)) => (asked, kv.map(|kv| kv.mod_revision)),
-                Some(TargetUnion::CreateRevision(asked)) => (asked, kv.map(|kv| kv.create_revision)),
+            let (expected, actual) = match compare.target_union {
+                Some(TargetUnion::ModRevision(expected)) => (expected, kv.map(|kv| kv.mod_revision)),
+                Some(TargetUnion::CreateRevision(expected)) => (expected, kv.map(|kv| kv.create_revision)),
                 _ => return false,
             };
+
             compare.result() == CompareResult::Equal
                 && compare.range_end.is_empty()
-                && asked != 0
-                && now != Some(asked)
+                && expected != 0
+                && actual != Some(expected)
         })
     }
 
     /// Returns the number of conflicts in a row of each client.
     pub fn overtaken(&self) -> Vec<u32> {
-        let Some(tries_max) = self.rules.tries_max else { return Vec::new() };
-        let overtaken: Vec<u32> =
+        let Some(max_conflicts) = self.rules.tries_max else { return Vec::new() };
+        let conflicts: Vec<u32> =
             self.clients.iter().map(|client| client.stands.knowledge.overtaken).collect();
-        assert!(overtaken.iter().all(|tries| *tries < tries_max), "somebody would give up its order");
-        overtaken
+        assert!(conflicts.iter().all(|count| *count < max_conflicts), "a client reached the conflict limit");
+        conflicts
     }
 
     /// Returns a fingerprint of everything that the future depends on, except [`Scene::overtaken`].
     pub fn portrait(&self) -> u64 {
-        let mut portrait = Portrait::default();
-        for (kv, print) in self.store.prints() {
-            let forgotten = |forgotten: Forgotten| forgotten(kv, &|client| self.has_ended(client));
-            if !self.rules.forgotten.is_some_and(forgotten) {
-                portrait.add(print);
+        let mut fingerprint = Portrait::default();
+        for (kv, digest) in self.store.prints() {
+            let is_obsolete = |is_obsolete: Forgotten| is_obsolete(kv, &|client| self.has_ended(client));
+            if !self.rules.forgotten.is_some_and(is_obsolete) {
+                fingerprint.add(digest);
             }
         }
-        self.store.leases().filter(|lease| self.concerns(*lease)).for_each(|lease| portrait.say(&lease));
-        portrait.say(&(self.mortal().count().min(self.rules.deaths_max - self.deaths), self.rung));
-        for (number, client) in self.clients.iter().enumerate() {
-            portrait.say(&number);
-            self.paint(client, &mut portrait);
+
+        for lease in self.store.leases().filter(|lease| self.concerns(*lease)) {
+            fingerprint.say(&lease);
         }
-        portrait.finish(self.store.revision())
+        fingerprint.say(&(self.mortal().count().min(self.rules.deaths_max - self.deaths), self.rung));
+
+        for (number, client) in self.clients.iter().enumerate() {
+            fingerprint.say(&number);
+            self.paint(client, &mut fingerprint);
+        }
+        fingerprint.finish(self.store.revision())
     }
 
-    fn paint(&self, client: &Client, portrait: &mut Portrait) {
-        let Client { stands, asks, knows, achieved, .. } = client;
-        if stands.outcome.is_some() {
-            return portrait.add(knows);
+    fn paint(&self, client: &Client, fingerprint: &mut Portrait) {
+        let Client { stands: state, asks: pending, knows: knowledge, achieved: committed, .. } = client;
+        if state.outcome.is_some() {
+            return fingerprint.add(knowledge);
         }
-        portrait.add(achieved);
-        match stands.asks.as_ref().and_then(Ask::attempt) {
+
+        fingerprint.add(committed);
+        match state.asks.as_ref().and_then(Ask::attempt) {
             // The transaction will conflict, whatever its content.
-            Some(txn) if self.has_passed(txn) => portrait.say(&"passed"),
+            Some(txn) if self.has_passed(txn) => fingerprint.say(&"conflict"),
             // For a client that tries to change something, only the transaction matters.
-            Some(_) => portrait.add(asks),
-            None => [asks, knows].into_iter().for_each(|print| portrait.add(print)),
+            Some(_) => fingerprint.add(pending),
+            None => {
+                fingerprint.add(pending);
+                fingerprint.add(knowledge);
+            }
         }
-        portrait.say(&stands.reading);
-        for (key, range_end, from) in stands.watches.values() {
-            portrait.say(&(key, range_end));
+        fingerprint.say(&state.reading);
+
+        for (key, range_end, from) in state.watches.values() {
+            fingerprint.say(&(key, range_end));
             for mut change in self.store.changes_in(key, range_end, *from) {
-                if let Some(minded) = self.rules.minded {
+                if let Some(is_relevant) = self.rules.minded {
                     change
                         .events
-                        .retain(|event| event.kv.as_ref().is_some_and(|kv| minded(kv, client.number)));
+                        .retain(|event| event.kv.as_ref().is_some_and(|kv| is_relevant(kv, client.number)));
                 }
                 if !change.events.is_empty() {
-                    portrait.add(&Print::of(&change_bytes(&change)));
+                    fingerprint.add(&Print::of(&change_bytes(&change)));
                 }
             }
         }

@@ -2,7 +2,7 @@
 //! has keys, leases and a history of changes, and implements the part of etcd that recipes use.
 //! `replay.rs` checks that the whole server in memory gives the same results.
 //!
-//! Its revisions start so high that no other number in a test is close to them. `print.rs`
+//! Its revisions start so high that no other number in a test is close to them. `fingerprint.rs`
 //! recognises them by that.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,8 +53,8 @@ impl Default for Shelf {
 
 impl Shelf {
     /// Performs a request. Returns `None` if it must wait.
-    pub fn answer(&mut self, ask: &Ask) -> Option<Answer> {
-        Some(match ask {
+    pub fn answer(&mut self, request: &Ask) -> Option<Answer> {
+        Some(match request {
             Ask::Range(range) => Answer::Range(Ok(self.range(range))),
             Ask::Txn(txn) => Answer::Txn(self.txn(txn)),
             Ask::Grant(lease) => Answer::Granted(if self.leases.insert(*lease) {
@@ -65,8 +65,8 @@ impl Shelf {
             Ask::KeepAlive(lease) => Answer::KeptAlive(self.leases.contains(lease).then_some(TTL_S)),
             Ask::Revoke(lease) => Answer::Revoked(self.expire(*lease)),
             Ask::TimeToLive(lease) => {
-                let left = TimeLeft { remaining_s: TTL_S, granted_s: TTL_S };
-                Answer::Left(self.leases.contains(lease).then_some(left))
+                let remaining = TimeLeft { remaining_s: TTL_S, granted_s: TTL_S };
+                Answer::Left(self.leases.contains(lease).then_some(remaining))
             }
             Ask::Next { key, range_end, from } => Answer::Change(self.next_change(key, range_end, *from)?),
             Ask::Bell => return None,
@@ -75,17 +75,21 @@ impl Shelf {
 
     /// Returns the result of a client that runs alone on a copy of this store. Its changes are
     /// discarded.
-    pub fn told<T: 'static, F: Future<Output = T> + 'static>(&self, act: impl Fn(Gated) -> F) -> T {
+    pub fn told<T: 'static, F: Future<Output = T> + 'static>(&self, action: impl Fn(Gated) -> F) -> T {
         let mut copy = self.clone();
-        play(&act, |ask| copy.answer(ask).expect("nobody else will change anything"))
+        play(&action, |request| copy.answer(request).expect("a query must not wait"))
     }
 
     /// Ends a lease and deletes its keys. Returns whether the lease existed.
     pub fn expire(&mut self, lease: i64) -> bool {
-        let gone = self.keys.values().filter(|kept| kept.kv.lease == lease).map(|kept| kept.kv.key.to_vec());
-        let gone = gone.collect::<Vec<_>>();
+        let attached =
+            self.keys.values().filter(|entry| entry.kv.lease == lease).map(|entry| entry.kv.key.to_vec());
+        let attached = attached.collect::<Vec<_>>();
+
         let mut events = Vec::new();
-        gone.iter().for_each(|key| self.delete(key, &mut events));
+        for key in &attached {
+            self.delete(key, &mut events);
+        }
         self.commit(events);
         self.leases.remove(&lease)
     }
@@ -95,12 +99,12 @@ impl Shelf {
     }
 
     pub fn keys(&self) -> Vec<KeyValue> {
-        self.keys.values().map(|kept| kept.kv.clone()).collect()
+        self.keys.values().map(|entry| entry.kv.clone()).collect()
     }
 
     /// Returns all keys with their fingerprints, which include the values.
     pub fn prints(&self) -> impl Iterator<Item = (&KeyValue, &Print)> {
-        self.keys.values().map(|kept| (&kept.kv, &*kept.print))
+        self.keys.values().map(|entry| (&entry.kv, &*entry.print))
     }
 
     pub fn leases(&self) -> impl Iterator<Item = i64> {
@@ -108,11 +112,11 @@ impl Shelf {
     }
 
     pub fn has_key_of(&self, lease: i64) -> bool {
-        self.keys.values().any(|kept| kept.kv.lease == lease)
+        self.keys.values().any(|entry| entry.kv.lease == lease)
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
-        self.keys.get(key).map(|kept| &kept.kv)
+        self.keys.get(key).map(|entry| &entry.kv)
     }
 
     /// Returns the changes after this revision.
@@ -128,20 +132,22 @@ impl Shelf {
 
     pub fn changes_in(&self, key: &[u8], range_end: &[u8], from: i64) -> impl Iterator<Item = Change> {
         self.changes_since(from - 1).filter_map(move |change| {
-            let concerns =
+            let is_watched =
                 |event: &&Event| event.kv.as_ref().is_some_and(|kv| is_in(&kv.key, key, range_end));
-            let events: Vec<Event> = change.events.iter().filter(concerns).cloned().collect();
+            let events: Vec<Event> = change.events.iter().filter(is_watched).cloned().collect();
             (!events.is_empty()).then_some(Change { revision: change.revision, events })
         })
     }
 
     fn range(&self, range: &RangeRequest) -> RangeResponse {
-        assert!([0, self.revision].contains(&range.revision), "recipes read what is there now");
+        assert!([0, self.revision].contains(&range.revision), "historical reads are not supported");
+
         let all = self.within(&range.key, &range.range_end);
         let mut kvs: Vec<KeyValue> =
             all.filter(|kv| kv.mod_revision >= range.min_mod_revision).cloned().collect();
         let count = kvs.len() as i64;
         let more = range.limit > 0 && count > range.limit;
+
         if more {
             kvs.truncate(range.limit as usize);
         }
@@ -149,7 +155,9 @@ impl Shelf {
             kvs.clear();
         }
         if range.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value.clear());
+            for kv in &mut kvs {
+                kv.value.clear();
+            }
         }
         RangeResponse { header: self.header(), kvs, more, count }
     }
@@ -157,13 +165,15 @@ impl Shelf {
     fn txn(&mut self, txn: &TxnRequest) -> Result<TxnResponse, Failure> {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         let branch = if succeeded { &txn.success } else { &txn.failure };
-        let unknown = |operation: &RequestOp| match &operation.request {
+
+        let has_unknown_lease = |operation: &RequestOp| match &operation.request {
             Some(Request::RequestPut(put)) => put.lease != 0 && !self.leases.contains(&put.lease),
             _ => false,
         };
-        if branch.iter().any(unknown) {
+        if branch.iter().any(has_unknown_lease) {
             return Err(Failure::LeaseUnknown);
         }
+
         let mut events = Vec::new();
         let responses = branch.iter().map(|operation| self.operate(operation, &mut events)).collect();
         self.commit(events);
@@ -179,10 +189,12 @@ impl Shelf {
             }
             Some(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, .. })) => {
                 let keys: Vec<Vec<u8>> = self.within(key, range_end).map(|kv| kv.key.to_vec()).collect();
-                keys.iter().for_each(|key| self.delete(key, events));
+                for key in &keys {
+                    self.delete(key, events);
+                }
                 Response::ResponseDeleteRange(DeleteRangeResponse::default())
             }
-            other => panic!("no recipe asks for {other:?}"),
+            other => panic!("unsupported operation: {other:?}"),
         };
         ResponseOp { response: Some(response) }
     }
@@ -199,9 +211,10 @@ impl Shelf {
             lease: if put.ignore_lease { before.map_or(0, |kv| kv.lease) } else { put.lease },
             version: 0,
         };
+
         events.push(Event { r#type: EventType::Put.into(), kv: Some(kv.clone()), prev_kv: None });
-        let print = Rc::new(Print::of(&kv.encode_to_vec()));
-        self.keys.insert(put.key.to_vec(), Kept { kv, print });
+        let digest = Rc::new(Print::of(&kv.encode_to_vec()));
+        self.keys.insert(put.key.to_vec(), Kept { kv, print: digest });
     }
 
     fn delete(&mut self, key: &[u8], events: &mut Vec<Event>) {
@@ -227,7 +240,7 @@ impl Shelf {
     }
 
     fn within(&self, key: &[u8], range_end: &[u8]) -> impl Iterator<Item = &KeyValue> {
-        let from = self.keys.range(key.to_vec()..).map(|(_, kept)| &kept.kv);
+        let from = self.keys.range(key.to_vec()..).map(|(_, entry)| &entry.kv);
         let key = key.to_vec();
         let range_end = range_end.to_vec();
         from.take_while(move |kv| is_in(&kv.key, &key, &range_end))
@@ -238,11 +251,11 @@ impl Shelf {
     }
 }
 
-fn is_in(it: &[u8], key: &[u8], range_end: &[u8]) -> bool {
+fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     match range_end {
-        [] => it == key,
-        [0] => it >= key,
-        end => it >= key && it < end,
+        [] => candidate == key,
+        [0] => candidate >= key,
+        end => candidate >= key && candidate < end,
     }
 }
 
@@ -251,8 +264,9 @@ fn compares(compare: &Compare, kv: &KeyValue) -> bool {
         Some(TargetUnion::CreateRevision(revision)) => kv.create_revision.cmp(revision),
         Some(TargetUnion::ModRevision(revision)) => kv.mod_revision.cmp(revision),
         Some(TargetUnion::Value(value)) => kv.value.cmp(value),
-        other => panic!("no recipe compares {other:?}"),
+        other => panic!("unsupported comparison: {other:?}"),
     };
+
     match compare.result() {
         CompareResult::Equal => ordering.is_eq(),
         CompareResult::NotEqual => ordering.is_ne(),

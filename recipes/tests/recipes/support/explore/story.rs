@@ -1,4 +1,4 @@
-//! The path to a scene, for error messages and for repeating it on another store.
+//! The path to a state, for error messages and for repeating it on another store.
 
 use std::fmt::{self, Debug};
 use std::rc::Rc;
@@ -20,27 +20,28 @@ pub enum Deed {
 }
 
 impl Story {
-    pub fn add(&mut self, deed: Deed) {
-        *self = Story(Some(Rc::new((deed, self.clone()))));
+    pub fn add(&mut self, event: Deed) {
+        *self = Story(Some(Rc::new((event, self.clone()))));
     }
 
-    /// Returns the events, the first one first.
+    /// Returns the events, oldest first.
     pub fn deeds(&self) -> Vec<Deed> {
-        let mut deeds = Vec::new();
-        let mut at = self;
-        while let Story(Some(last)) = at {
-            deeds.push(last.0.clone());
-            at = &last.1;
+        let mut events = Vec::new();
+        let mut node = self;
+        while let Story(Some(last)) = node {
+            events.push(last.0.clone());
+            node = &last.1;
         }
-        deeds.reverse();
-        deeds
+
+        events.reverse();
+        events
     }
 }
 
-/// Prints the choices that led to the scene.
+/// Prints the choices that led to the state.
 impl Debug for Story {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let choices = self.deeds().into_iter().filter_map(|deed| match deed {
+        let choices = self.deeds().into_iter().filter_map(|event| match event {
             Deed::Prepared(_) => None,
             Deed::Asked(client, _) => Some(Choice::Step(client)),
             Deed::Ended(lease) => Some(Choice::Expire(lease)),

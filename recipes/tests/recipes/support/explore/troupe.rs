@@ -1,5 +1,5 @@
-//! The clients of an exploration. Each client is run once for each thing that it can come to know,
-//! and the result is reused in every scene with the same knowledge.
+//! Caches the clients of an exploration. Each client is run once per distinct knowledge, and the
+//! result is reused in every state with the same knowledge.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::{self, Debug};
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use super::client::{Answer, Ask, Outcome, Script, Standing, stand};
 use super::print::Print;
 
-/// Cached results of all clients, shared by all scenes.
+/// Cached results of all clients, shared by all states.
 #[derive(Default)]
 pub struct Troupe {
     pub scripts: Vec<Script>,
@@ -24,7 +24,7 @@ pub struct Troupe {
     known: HashMap<u64, Rc<Client>>,
 }
 
-/// A client that has received the responses `told`, and its resulting state.
+/// A client that has received `responses`, and its resulting state.
 pub struct Client {
     pub number: usize,
     pub told: Vec<Answer>,
@@ -35,41 +35,51 @@ pub struct Client {
 }
 
 impl Troupe {
-    pub fn new(forgetful: bool) -> Troupe {
-        Troupe { forgetful, ..Troupe::default() }
+    pub fn new(forget_txns: bool) -> Troupe {
+        Troupe { forgetful: forget_txns, ..Troupe::default() }
     }
 
-    pub fn client(&mut self, number: usize, told: Vec<Answer>) -> Rc<Client> {
-        let stands = stand(&self.scripts[number], told.clone(), self.forgetful);
-        let asked = stands.asks.as_ref().map(Ask::bytes).unwrap_or_default();
-        let ended = stands.outcome.as_ref().map(|Outcome(_, words)| words.as_bytes().to_vec());
-        let knows = ended.as_ref().unwrap_or(&stands.knowledge.told);
-        let achieved = &stands.knowledge.achieved;
+    pub fn client(&mut self, number: usize, responses: Vec<Answer>) -> Rc<Client> {
+        let state = stand(&self.scripts[number], responses.clone(), self.forgetful);
+        let request = state.asks.as_ref().map(Ask::bytes).unwrap_or_default();
+        let outcome = state.outcome.as_ref().map(|Outcome(_, text)| text.as_bytes().to_vec());
+        let knowledge = outcome.as_ref().unwrap_or(&state.knowledge.told);
+        let committed = &state.knowledge.achieved;
+
         let mut hasher = DefaultHasher::new();
-        (number, &asked, knows, achieved, ended.is_some()).hash(&mut hasher);
-        (stands.knowledge.overtaken, stands.reading, &stands.watches).hash(&mut hasher);
-        // Clients with the same knowledge have the same state, whatever else they were told before.
-        let print = hasher.finish();
-        if let Some(same) = self.known.get(&print) {
-            return same.clone();
+        (number, &request, knowledge, committed, outcome.is_some()).hash(&mut hasher);
+        (state.knowledge.overtaken, state.reading, &state.watches).hash(&mut hasher);
+        // Clients with the same knowledge have the same state, whatever else they received before.
+        let hash = hasher.finish();
+        if let Some(cached) = self.known.get(&hash) {
+            return cached.clone();
         }
-        let asks = Print::of(&asked);
-        let knows = Print::of(knows);
-        let achieved = Print::of(achieved);
-        let client = Rc::new(Client { number, told, stands, asks, knows, achieved });
-        self.known.insert(print, client.clone());
+
+        let pending = Print::of(&request);
+        let knowledge = Print::of(knowledge);
+        let committed = Print::of(committed);
+        let client = Rc::new(Client {
+            number,
+            told: responses,
+            stands: state,
+            asks: pending,
+            knows: knowledge,
+            achieved: committed,
+        });
+        self.known.insert(hash, client.clone());
         client
     }
 
-    pub fn behind(&mut self, before: &Rc<Client>, answer: Answer) -> Rc<Client> {
+    pub fn behind(&mut self, before: &Rc<Client>, response: Answer) -> Rc<Client> {
         let mut hasher = DefaultHasher::new();
-        answer.bytes().hash(&mut hasher);
-        let way = (Rc::as_ptr(before) as usize, hasher.finish());
-        if let Some(client) = self.behind.get(&way) {
+        response.bytes().hash(&mut hasher);
+        let transition = (Rc::as_ptr(before) as usize, hasher.finish());
+        if let Some(client) = self.behind.get(&transition) {
             return client.clone();
         }
-        let client = self.client(before.number, before.told.iter().cloned().chain([answer]).collect());
-        self.behind.insert(way, client.clone());
+
+        let client = self.client(before.number, before.told.iter().cloned().chain([response]).collect());
+        self.behind.insert(transition, client.clone());
         client
     }
 }
