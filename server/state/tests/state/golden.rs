@@ -7,27 +7,29 @@ use std::path::Path;
 use tenure_harness::script::{InMemory, Script, scripts};
 
 #[test]
-fn every_script_says_what_it_said() {
+fn scripts_match_golden_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     let scripts = scripts(&root);
     assert!(scripts.len() > 150, "only {} scripts in {}", scripts.len(), root.display());
+
     for (name, _) in &scripts {
         let run = || goldenscript::run(&mut Script::new(InMemory::new(usize::MAX)), root.join(name));
         match std::panic::catch_unwind(run) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => wrong.push(format!("{name}: {error}")),
-            Err(_) => wrong.push(format!("{name}: see above")),
+            Ok(Err(error)) => failures.push(format!("{name}: {error}")),
+            Err(_) => failures.push(format!("{name}: see above")),
         }
     }
-    assert!(wrong.is_empty(), "{} scripts differ:\n{}", wrong.len(), wrong.join("\n"));
+
+    assert!(failures.is_empty(), "{} scripts differ:\n{}", failures.len(), failures.join("\n"));
 }
 
 /// The responses must not depend on which records are in memory.
 #[test]
-fn every_script_says_the_same_when_all_records_are_read_from_the_store() {
+fn scripts_match_golden_files_without_record_cache() {
     for (name, golden) in scripts(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts")) {
-        let said = goldenscript::generate(&mut Script::new(InMemory::new(0)), &golden).unwrap();
-        assert_eq!(said, golden, "{name}");
+        let output = goldenscript::generate(&mut Script::new(InMemory::new(0)), &golden).unwrap();
+        assert_eq!(output, golden, "{name}");
     }
 }

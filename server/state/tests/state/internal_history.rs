@@ -24,8 +24,8 @@ struct Member {
 struct Memory(std::collections::BTreeMap<[u8; Place::ENCODED_LEN], Bytes>);
 
 impl Records for Memory {
-    fn record(&self, place: Place) -> Result<Option<Bytes>, tenure_state::Fatal> {
-        Ok(self.0.get(&place.encode()).cloned())
+    fn record(&self, record_id: Place) -> Result<Option<Bytes>, tenure_state::Fatal> {
+        Ok(self.0.get(&record_id.encode()).cloned())
     }
 }
 
@@ -40,9 +40,9 @@ impl Member {
 
     fn apply_of(&mut self, author: Option<Author>, operation: Operation) -> Applied {
         self.index += 1;
-        let at = Position { term: 1, index: self.index };
+        let position = Position { term: 1, index: self.index };
         let command = Command { author, operation: Some(operation), ..Command::default() };
-        let applied = self.machine.apply(at, &command, &self.records).unwrap();
+        let applied = self.machine.apply(position, &command, &self.records).unwrap();
         self.store(applied.writes.clone());
         applied
     }
@@ -75,9 +75,9 @@ impl Member {
     ) -> Result<Vec<Bytes>, Refusal> {
         let range =
             RangeRequest { key: key.into(), range_end: range_end.into(), revision, ..Default::default() };
-        let answer = self.machine.range(&range, &self.records).unwrap()?;
-        assert_eq!(answer.count as usize, answer.kvs.len());
-        Ok(answer.kvs.into_iter().map(|kv| kv.value).collect())
+        let response = self.machine.range(&range, &self.records).unwrap()?;
+        assert_eq!(response.count as usize, response.kvs.len());
+        Ok(response.kvs.into_iter().map(|kv| kv.value).collect())
     }
 }
 
@@ -86,7 +86,7 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 }
 
 #[test]
-fn only_the_servers_own_history_is_given_up() {
+fn internal_compaction_keeps_client_history() {
     let mut swept = Member::new();
     let mut unswept = Member::new();
     for member in [&mut swept, &mut unswept] {
@@ -99,6 +99,7 @@ fn only_the_servers_own_history_is_given_up() {
         let applied = member.apply(Operation::CompactInternal(CompactInternal { revision: floor }));
         assert_eq!(applied.answer, Ok(Response::Compacted { physical: false }));
     }
+
     let (writes, rest) = swept.machine.sweep(None, usize::MAX);
     assert_eq!((writes.len(), rest), (2, None), "one put and one deletion of the lock");
     swept.store(writes);
@@ -119,12 +120,13 @@ fn only_the_servers_own_history_is_given_up() {
 }
 
 #[test]
-fn a_floor_only_rises_and_not_into_the_future() {
+fn internal_compaction_rejects_old_and_future_revisions() {
     let mut member = Member::new();
     member.put(LOCK, "1");
     let last = member.put(LOCK, "2");
     let mut compact =
         |revision| member.apply(Operation::CompactInternal(CompactInternal { revision })).answer;
+
     assert_eq!(compact(last + 1), Err(Refusal::FutureRevision));
     assert!(compact(last).is_ok());
     assert_eq!(compact(last), Err(Refusal::Compacted));
@@ -133,19 +135,22 @@ fn a_floor_only_rises_and_not_into_the_future() {
 
 /// Applies only from the feature level at which all members support it.
 #[test]
-fn out_of_space_the_servers_own_entries_go_on() {
+fn internal_writes_succeed_during_nospace_alarm() {
     let mut member = Member::new();
     let alarm =
         AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
     member.apply(Operation::Alarm(alarm));
-    let hand_on = || {
+    let handoff = || {
         let request = Some(Request::RequestPut(put(LOCK, "held by the next")));
         Operation::Txn(TxnRequest { success: vec![RequestOp { request }], ..Default::default() })
     };
-    assert_eq!(member.apply(hand_on()).answer, Err(Refusal::NoSpace), "as earlier versions say");
+
+    assert_eq!(member.apply(handoff()).answer, Err(Refusal::NoSpace), "rejected below the feature level");
+
     let level = tenure_state::level::INTERNAL_HISTORY;
     member.apply(Operation::LevelRaise(LevelRaise { level, members: Vec::new() }));
-    assert!(member.apply(hand_on()).answer.is_ok());
-    let clients = member.apply_of(Some(Author::default()), hand_on());
-    assert_eq!(clients.answer, Err(Refusal::NoSpace));
+    assert!(member.apply(handoff()).answer.is_ok());
+
+    let client_write = member.apply_of(Some(Author::default()), handoff());
+    assert_eq!(client_write.answer, Err(Refusal::NoSpace));
 }

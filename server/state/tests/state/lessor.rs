@@ -29,13 +29,13 @@ fn gone(id: i64) -> Effect {
 /// Makes the lessor the leader. A lease is given by its id, its TTL and its checkpointed remaining
 /// time (0 for none), both in seconds. Its epoch equals its id.
 fn promote(lessor: &mut Lessor, term: u64, now: u64, leases: impl IntoIterator<Item = (i64, i64, i64)>) {
-    let remember = |(id, ttl_s, remaining_s)| {
+    let to_lease = |(id, ttl_s, remaining_s)| {
         (
             LeaseId(id),
             Lease { ttl_s, epoch: id as u64, remaining_s, keys: BTreeSet::new(), owner: LeaseOwner::Unknown },
         )
     };
-    let leases: BTreeMap<LeaseId, Lease> = leases.into_iter().map(remember).collect();
+    let leases: BTreeMap<LeaseId, Lease> = leases.into_iter().map(to_lease).collect();
     lessor.promote(term, u64::MAX, Millis(now), leases.iter().map(|(id, lease)| (*id, lease)), EXTENSION_MS);
 }
 
@@ -43,12 +43,12 @@ fn expired(lessor: &mut Lessor, now: u64) -> Vec<(i64, u64)> {
     lessor.expired(Millis(now), 1_000).into_iter().map(|(id, epoch)| (id.0, epoch)).collect()
 }
 
-fn renew(lessor: &mut Lessor, id: i64, asked_at: u64, now: u64) -> Renewal {
-    lessor.renew(LeaseId(id), Millis(asked_at), Millis(now))
+fn renew(lessor: &mut Lessor, id: i64, requested_at: u64, now: u64) -> Renewal {
+    lessor.renew(LeaseId(id), Millis(requested_at), Millis(now))
 }
 
 #[test]
-fn nothing_is_counted_unless_leading() {
+fn only_leader_tracks_deadlines() {
     let mut lessor = Lessor::new(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
     assert_eq!((lessor.term(), lessor.len(), lessor.next_due()), (None, 0, None));
@@ -64,12 +64,14 @@ fn nothing_is_counted_unless_leading() {
 }
 
 #[test]
-fn a_lease_is_handed_out_once_and_not_before_its_deadline() {
+fn lease_expires_once_and_not_before_deadline() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(700));
     assert_eq!(lessor.next_due(), Some(Millis(10_700)));
+
     assert_eq!(expired(&mut lessor, 10_699), vec![]);
     assert_eq!(lessor.overdue_ms(LeaseId(1), Millis(10_950)), None);
+
     assert_eq!(expired(&mut lessor, 10_700), vec![(1, 5)]);
     assert_eq!(lessor.overdue_ms(LeaseId(1), Millis(10_950)), Some(250));
     assert_eq!(expired(&mut lessor, 99_999), vec![]);
@@ -77,9 +79,10 @@ fn a_lease_is_handed_out_once_and_not_before_its_deadline() {
 }
 
 #[test]
-fn a_renewal_counts_from_the_end_of_the_proof() {
+fn renewal_counts_from_leadership_confirmation() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
+
     assert_eq!(renew(&mut lessor, 1, 3_000, 3_200), Renewal::Renewed { ttl_s: 10 });
     assert_eq!(lessor.next_due(), Some(Millis(13_200)));
     assert_eq!(expired(&mut lessor, 13_199), vec![]);
@@ -87,34 +90,38 @@ fn a_renewal_counts_from_the_end_of_the_proof() {
 }
 
 #[test]
-fn an_unknown_lease_is_said_to_be_unknown() {
+fn renewal_of_unknown_lease_returns_unknown() {
     let mut lessor = leader(UNHURRIED);
     assert_eq!(renew(&mut lessor, 1, 0, 0), Renewal::Unknown);
+
     lessor.follow(&granted(1, 10, 5), Millis(0));
     lessor.follow(&gone(1), Millis(0));
     assert_eq!(renew(&mut lessor, 1, 0, 0), Renewal::Unknown);
     assert_eq!(lessor.remaining(LeaseId(1), Millis(0)), None);
-    assert_eq!(lessor.next_due(), None, "a lease that went leaves nothing in the queue");
+    assert_eq!(lessor.next_due(), None, "a removed lease leaves the queue");
 }
 
 #[test]
-fn a_lease_that_was_handed_out_is_never_renewed() {
+fn expiring_lease_cannot_be_renewed() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
     assert_eq!(expired(&mut lessor, 10_000), vec![(1, 5)]);
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_001), Renewal::Leaving);
+
     lessor.expiry_failed([LeaseId(1)], Millis(10_002));
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_002), Renewal::Leaving);
     lessor.follow(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_003));
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_003), Renewal::Leaving);
+
     lessor.follow(&gone(1), Millis(10_004));
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_004), Renewal::Unknown);
 }
 
 #[test]
-fn a_lease_that_ran_out_before_the_client_asked_is_leaving_though_nobody_had_noticed() {
+fn renewal_requested_after_deadline_is_rejected() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
+
     assert_eq!(renew(&mut lessor, 1, 10_000, 10_050), Renewal::Leaving);
     // The first caller waits for the removal, so a second renewal that was sent in time must not
     // prevent it.
@@ -123,113 +130,127 @@ fn a_lease_that_ran_out_before_the_client_asked_is_leaving_though_nobody_had_not
 }
 
 #[test]
-fn a_lease_that_ran_out_during_the_proof_is_renewed() {
+fn renewal_requested_before_deadline_succeeds() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
+
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_050), Renewal::Renewed { ttl_s: 10 });
     assert_eq!(expired(&mut lessor, 20_049), vec![]);
     assert_eq!(expired(&mut lessor, 20_050), vec![(1, 5)]);
 }
 
 #[test]
-fn a_failed_removal_is_due_again_at_once_at_the_epoch_of_then() {
+fn failed_expiry_is_retried_with_current_epoch() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
     assert_eq!(expired(&mut lessor, 10_000), vec![(1, 5)]);
+
     let checkpointed = Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 10, epoch: 8 };
     lessor.follow(&checkpointed, Millis(10_100));
     lessor.follow(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_100));
     lessor.expiry_failed([LeaseId(1)], Millis(10_200));
+
     assert_eq!(lessor.next_due(), Some(Millis(10_100)));
-    assert_eq!(expired(&mut lessor, 10_200), vec![(1, 8)], "once, however often it failed");
+    assert_eq!(expired(&mut lessor, 10_200), vec![(1, 8)], "repeated failures cause one retry");
 }
 
 #[test]
-fn a_failure_that_speaks_of_an_earlier_lease_of_the_same_id_means_nothing() {
+fn stale_expiry_failure_does_not_affect_reused_id() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
     assert_eq!(expired(&mut lessor, 10_000), vec![(1, 5)]);
+
     lessor.follow(&gone(1), Millis(10_100));
     lessor.follow(&granted(1, 10, 9), Millis(10_200));
     lessor.follow(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_300));
     lessor.expiry_failed([LeaseId(1)], Millis(10_300));
+
     assert_eq!(renew(&mut lessor, 1, 10_400, 10_400), Renewal::Renewed { ttl_s: 10 });
     assert_eq!(expired(&mut lessor, 20_399), vec![]);
 }
 
 #[test]
-fn a_new_leader_starts_each_lease_with_what_is_remembered_and_the_extension() {
+fn promotion_uses_checkpoint_plus_extension() {
     let mut lessor = Lessor::new(UNHURRIED);
     let leases = [(1, 10, 0), (2, 600, 120), (3, 5, 0)];
     promote(&mut lessor, 4, 50_000, leases);
+
     assert_eq!(lessor.ids_by_deadline(), Some(vec![LeaseId(3), LeaseId(1), LeaseId(2)]));
-    let left = |id| lessor.remaining(LeaseId(id), Millis(50_000)).unwrap();
-    assert_eq!(left(1), Remaining { granted_s: 10, remaining_s: 11 });
-    assert_eq!(left(2), Remaining { granted_s: 600, remaining_s: 121 });
-    assert_eq!(left(3), Remaining { granted_s: 5, remaining_s: 6 });
+    let remaining = |id| lessor.remaining(LeaseId(id), Millis(50_000)).unwrap();
+    assert_eq!(remaining(1), Remaining { granted_s: 10, remaining_s: 11 });
+    assert_eq!(remaining(2), Remaining { granted_s: 600, remaining_s: 121 });
+    assert_eq!(remaining(3), Remaining { granted_s: 5, remaining_s: 6 });
+
     // A renewal right after the promotion does not shorten the lease.
     assert_eq!(renew(&mut lessor, 1, 50_000, 50_000), Renewal::Renewed { ttl_s: 10 });
     assert_eq!(expired(&mut lessor, 60_999), vec![(3, 3)]);
 }
 
 #[test]
-fn after_a_change_of_leader_no_second_holds_more_ends_than_the_pace_allows() {
+fn expiries_are_rate_limited_after_promotion() {
     let pace = Pace { expiries_per_second: 100, spread_ms_max: 10_000, checkpoint_interval_ms: None };
     // The first number of leases fits the pace. With the second, the limit on the extra time
     // requires a higher rate.
     for (leases, per_second) in [(950, 100), (5_000, 500)] {
         let mut lessor = Lessor::new(pace);
         promote(&mut lessor, 1, 0, (1..=leases).map(|id| (id, 10 + id % 3, 0)));
+
         for second in 0..30 {
             let from = second * 1_000;
             let mut due = 0;
             for now in (from..from + 1_000).step_by(100) {
                 for (id, _) in expired(&mut lessor, now) {
-                    let own = (10 + id as u64 % 3) * 1_000 + EXTENSION_MS;
-                    assert!(own <= now && now <= own + pace.spread_ms_max + 100, "lease {id} at {now}");
+                    let deadline = (10 + id as u64 % 3) * 1_000 + EXTENSION_MS;
+                    assert!(
+                        deadline <= now && now <= deadline + pace.spread_ms_max + 100,
+                        "lease {id} at {now}"
+                    );
                     due += 1;
                 }
             }
             assert!(due <= per_second, "{due} of {leases} in second {second}");
         }
-        assert_eq!(lessor.next_due(), None, "all {leases} were handed out");
+        assert_eq!(lessor.next_due(), None, "all {leases} leases expired");
     }
 }
 
 #[test]
-fn leases_are_not_spread_while_the_pace_suffices() {
+fn expiries_below_rate_limit_are_not_spread() {
     let mut lessor = Lessor::new(UNHURRIED);
     promote(&mut lessor, 1, 0, (1..=1_000).map(|id| (id, 10, 0)));
     assert_eq!(expired(&mut lessor, 11_000).len(), 1_000);
 }
 
 #[test]
-fn twenty_thousand_leases_of_one_ttl_are_handed_out_in_twenty_batches() {
+fn simultaneous_expiries_are_batched() {
     let mut lessor = leader(UNHURRIED);
     for id in 1..=20_000 {
         lessor.follow(&granted(id, 5, id as u64), Millis(0));
     }
     assert_eq!(expired(&mut lessor, 4_999), vec![]);
-    let mut seen = Vec::new();
+
+    let mut all_expired = Vec::new();
     for _ in 0..20 {
         assert_eq!(lessor.next_due(), Some(Millis(5_000)));
         let batch = expired(&mut lessor, 5_000);
         assert_eq!(batch.len(), 1_000);
-        seen.extend(batch);
+        all_expired.extend(batch);
     }
+
     assert_eq!(lessor.next_due(), None);
-    seen.sort_unstable();
-    assert_eq!(seen, (1..=20_000).map(|id| (id, id as u64)).collect::<Vec<_>>());
+    all_expired.sort_unstable();
+    assert_eq!(all_expired, (1..=20_000).map(|id| (id, id as u64)).collect::<Vec<_>>());
 }
 
 #[test]
-fn one_call_does_bounded_work_and_then_says_that_more_is_waiting() {
+fn expiry_scan_does_bounded_work_per_call() {
     let mut lessor = leader(UNHURRIED);
     for id in 1..=10_000 {
         lessor.follow(&granted(id, 10, 1), Millis(0));
         renew(&mut lessor, id, 9_000, 9_000);
     }
     lessor.follow(&granted(10_001, 10, 1), Millis(0));
+
     let mut calls = 0;
     while expired(&mut lessor, 10_000).is_empty() {
         assert_eq!(lessor.next_due(), Some(Millis(10_000)));
@@ -239,13 +260,14 @@ fn one_call_does_bounded_work_and_then_says_that_more_is_waiting() {
 }
 
 #[test]
-fn leases_that_are_kept_alive_wake_the_caller_rarely() {
+fn renewed_leases_cause_few_wakeups() {
     // 100 leases of 10 s are renewed every 3 s for an hour. A caller that sleeps until `next_due`
     // may wake about once per TTL minus the interval, not once per lease or renewal.
     let mut lessor = leader(UNHURRIED);
     for id in 1..=100 {
         lessor.follow(&granted(id, 10, 1), Millis(0));
     }
+
     let mut wakes = 0;
     let mut due = lessor.next_due().unwrap();
     for now in (0..3_600_000).step_by(30) {
@@ -257,6 +279,7 @@ fn leases_that_are_kept_alive_wake_the_caller_rarely() {
             wakes += 1;
         }
     }
+
     assert!(wakes <= 3_600 / 6, "{wakes} wakes");
 }
 
@@ -264,23 +287,27 @@ fn leases_that_are_kept_alive_wake_the_caller_rarely() {
 fn remaining_time_is_rounded_down_and_never_negative() {
     let mut lessor = leader(UNHURRIED);
     lessor.follow(&granted(1, 10, 5), Millis(0));
-    let left = |now| lessor.remaining(LeaseId(1), Millis(now)).unwrap().remaining_s;
-    assert_eq!((left(0), left(1), left(9_000), left(9_001), left(20_000)), (10, 9, 1, 0, 0));
+    let remaining_s = |now| lessor.remaining(LeaseId(1), Millis(now)).unwrap().remaining_s;
+    assert_eq!(
+        (remaining_s(0), remaining_s(1), remaining_s(9_000), remaining_s(9_001), remaining_s(20_000)),
+        (10, 9, 1, 0, 0)
+    );
 }
 
 #[test]
-fn leases_are_listed_by_their_end() {
+fn leases_are_listed_by_deadline() {
     let mut lessor = leader(UNHURRIED);
     for (id, ttl_s) in [(1, 30), (-2, 10), (3, 20), (4, 10)] {
         lessor.follow(&granted(id, ttl_s, 1), Millis(0));
     }
     renew(&mut lessor, 4, 5_000, 5_000);
+
     let order = lessor.ids_by_deadline().unwrap();
     assert_eq!(order, [-2, 4, 3, 1].map(LeaseId));
 }
 
 #[test]
-fn a_long_lease_that_is_not_renewed_is_checkpointed_each_interval() {
+fn idle_lease_is_checkpointed_periodically() {
     let mut lessor = leader(CHECKPOINTING);
     lessor.follow(&granted(1, 900, 5), Millis(0));
     assert_eq!(lessor.next_due(), Some(Millis(300_000)));
@@ -294,18 +321,23 @@ fn a_long_lease_that_is_not_renewed_is_checkpointed_each_interval() {
     let second = Checkpoint { id: LeaseId(1), epoch: 7, remaining_s: 300 };
     assert_eq!(lessor.checkpoints_due(Millis(600_001), 10), vec![second]);
     let third = Checkpoint { id: LeaseId(1), epoch: 7, remaining_s: 150 };
-    assert_eq!(lessor.checkpoints_due(Millis(750_001), 10), vec![third], "half of what was left has passed");
+    assert_eq!(
+        lessor.checkpoints_due(Millis(750_001), 10),
+        vec![third],
+        "half of the remaining time has passed"
+    );
     assert_eq!(
         lessor.checkpoints_due(Millis(899_999), 10),
         vec![],
-        "too little is left to be worth an entry"
+        "too little time remains for a checkpoint"
     );
 }
 
 #[test]
-fn a_lease_that_is_renewed_within_the_interval_needs_no_checkpoint() {
+fn regularly_renewed_lease_needs_no_checkpoint() {
     let mut lessor = leader(CHECKPOINTING);
     lessor.follow(&granted(1, 900, 5), Millis(0));
+
     for now in (0..3_600_000).step_by(200_000) {
         assert_eq!(renew(&mut lessor, 1, now, now), Renewal::Renewed { ttl_s: 900 });
         assert_eq!(lessor.checkpoints_due(Millis(now + 150_000), 10), vec![]);
@@ -313,33 +345,36 @@ fn a_lease_that_is_renewed_within_the_interval_needs_no_checkpoint() {
 }
 
 #[test]
-fn checkpoints_come_in_batches() {
+fn checkpoints_are_batched() {
     let mut lessor = leader(CHECKPOINTING);
     for id in 1..=25 {
         lessor.follow(&granted(id, 900, 5), Millis(0));
     }
+
     let sizes = [(); 4].map(|()| lessor.checkpoints_due(Millis(300_000), 10).len());
     assert_eq!(sizes, [10, 10, 5, 0]);
 }
 
 #[test]
-fn a_renewal_after_a_checkpoint_waits_until_the_log_has_forgotten_it() {
+fn renewal_waits_for_checkpoint_reset() {
     // Otherwise the next leader would start from the checkpoint and end the lease earlier than the
     // client was told.
     let mut lessor = leader(CHECKPOINTING);
     lessor.follow(&granted(1, 900, 5), Millis(0));
     assert_eq!(lessor.checkpoints_due(Millis(300_000), 10).len(), 1);
+
     // Returning the checkpoint is enough for this, because it may be in the log already.
     assert_eq!(renew(&mut lessor, 1, 300_100, 300_200), Renewal::ForgetCheckpoint { epoch: 5, ttl_s: 900 });
     lessor.follow(&Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 600, epoch: 7 }, Millis(300_300));
     assert_eq!(renew(&mut lessor, 1, 300_100, 300_300), Renewal::ForgetCheckpoint { epoch: 7, ttl_s: 900 });
+
     lessor.follow(&Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 900, epoch: 8 }, Millis(300_400));
     assert_eq!(renew(&mut lessor, 1, 300_100, 300_400), Renewal::Renewed { ttl_s: 900 });
     assert_eq!(lessor.remaining(LeaseId(1), Millis(300_400)).unwrap().remaining_s, 900);
 }
 
 #[test]
-fn a_new_leader_makes_the_log_forget_what_it_started_from_before_it_renews() {
+fn new_leader_resets_checkpoint_before_renewing() {
     let mut lessor = Lessor::new(CHECKPOINTING);
     promote(&mut lessor, 2, 0, [(1, 900, 100)]);
     assert_eq!(renew(&mut lessor, 1, 10, 20), Renewal::ForgetCheckpoint { epoch: 1, ttl_s: 900 });
@@ -347,16 +382,16 @@ fn a_new_leader_makes_the_log_forget_what_it_started_from_before_it_renews() {
 
 /// Returns another member's records of these leases, with deadlines by the clock of the member that
 /// asks.
-fn said(lasting: &[(i64, u64)]) -> Vec<(LeaseId, Millis)> {
-    lasting.iter().map(|(id, until)| (LeaseId(*id), Millis(*until))).collect()
+fn said(deadlines: &[(i64, u64)]) -> Vec<(LeaseId, Millis)> {
+    deadlines.iter().map(|(id, deadline)| (LeaseId(*id), Millis(*deadline))).collect()
 }
 
 /// Processes other members' records, two leases at a time.
 fn recall(lessor: &mut Lessor, term: u64, others: Vec<Vec<(LeaseId, Millis)>>, majority: usize, now: u64) {
-    let said = QuorumReport { others, majority };
+    let report = QuorumReport { others, majority };
     let mut after = None;
     loop {
-        after = lessor.apply_report(term, &said, after, 2, Millis(now));
+        after = lessor.apply_report(term, &report, after, 2, Millis(now));
         if after.is_none() {
             return;
         }
@@ -368,7 +403,7 @@ fn left(lessor: &Lessor, id: i64, now: u64) -> i64 {
 }
 
 #[test]
-fn a_new_leader_counts_from_the_latest_that_a_majority_knows() {
+fn new_leader_uses_deadline_reported_by_quorum() {
     for (others, majority, expected) in [
         (vec![said(&[(1, 70_000)])], 2, 80),
         (vec![said(&[(1, 99_000)])], 2, 99),
@@ -399,6 +434,7 @@ fn a_new_leader_counts_from_the_latest_that_a_majority_knows() {
             0,
         );
         assert_eq!((left(&lessor, 1, 0), lessor.has_report()), (150, false));
+
         recall(&mut lessor, 2, others.clone(), majority, 90_000);
         // A deadline is never earlier than the promotion.
         assert_eq!((left(&lessor, 1, 0), lessor.has_report()), (expected.max(90), true), "{others:?}");
@@ -406,15 +442,20 @@ fn a_new_leader_counts_from_the_latest_that_a_majority_knows() {
 }
 
 #[test]
-fn what_is_asked_for_before_the_members_answer_keeps_its_whole_time() {
+fn quorum_report_does_not_shorten_newer_renewal() {
     let mut lessor = Lessor::new(UNHURRIED);
-    (1..=4).for_each(|id| lessor.follow(&granted(id, 60, id as u64), Millis(0)));
+    for id in 1..=4 {
+        lessor.follow(&granted(id, 60, id as u64), Millis(0));
+    }
     promote(&mut lessor, 2, 30_000, [(1, 60, 0), (2, 60, 0), (3, 60, 0)]);
+
     // Members are being told of a renewal, which may not have been confirmed to the client yet.
     lessor.renewal_announced([LeaseId(1)], Millis(31_000));
     lessor.follow(&granted(2, 60, 9), Millis(31_000));
+
     recall(&mut lessor, 2, vec![], 1, 32_000);
     assert_eq!([1, 2, 3].map(|id| left(&lessor, id, 0)), [91, 91, 61]);
+
     // Deadlines are shortened only once, and only in that term.
     recall(&mut lessor, 2, vec![said(&[(1, 0)])], 1, 32_000);
     recall(&mut lessor, 3, vec![said(&[(1, 0)])], 1, 32_000);
@@ -422,101 +463,117 @@ fn what_is_asked_for_before_the_members_answer_keeps_its_whole_time() {
 }
 
 #[test]
-fn a_lease_younger_than_what_members_have_applied_is_not_taken_for_an_older_one_of_its_id() {
+fn quorum_report_ignores_newer_lease_with_same_id() {
     let mut lessor = Lessor::new(UNHURRIED);
     lessor.follow(&granted(1, 60, 1), Millis(0));
-    // The state machine already has the younger lease. Its effects have yet to be followed here.
-    let younger =
+
+    // The state machine already has the newer lease. Its effects have yet to be followed here.
+    let newer =
         Lease { ttl_s: 60, epoch: 8, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
-    lessor.promote(2, 7, Millis(50_000), [(LeaseId(1), &younger)], 0);
+    lessor.promote(2, 7, Millis(50_000), [(LeaseId(1), &newer)], 0);
+
     recall(&mut lessor, 2, vec![], 1, 50_000);
     assert_eq!(left(&lessor, 1, 50_000), 60);
 }
 
 #[test]
-fn a_witness_counts_from_the_last_renewal_and_from_a_checkpoint_if_that_leaves_less() {
+fn follower_deadline_tracks_renewals_and_checkpoints() {
     let mut lessor = Lessor::new(CHECKPOINTING);
-    let knows = |lessor: &Lessor, now| lessor.report(None, 10, Millis(now)).first().map(|it| it.left_ms);
+    let reported_ms =
+        |lessor: &Lessor, now| lessor.report(None, 10, Millis(now)).first().map(|entry| entry.left_ms);
     lessor.follow(&granted(1, 60, 1), Millis(0));
     lessor.renewal_announced([LeaseId(1), LeaseId(2)], Millis(10_000));
-    assert_eq!(knows(&lessor, 11_000), Some(59_000));
+    assert_eq!(reported_ms(&lessor, 11_000), Some(59_000));
+
     let checkpoint = |remaining_s| Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s, epoch: 2 };
     lessor.follow(&checkpoint(59), Millis(20_000));
-    assert_eq!(knows(&lessor, 20_000), Some(50_000), "it knew more");
+    assert_eq!(reported_ms(&lessor, 20_000), Some(50_000), "the recorded deadline is earlier");
     lessor.follow(&checkpoint(20), Millis(20_000));
-    assert_eq!(knows(&lessor, 21_000), Some(19_000));
+    assert_eq!(reported_ms(&lessor, 21_000), Some(19_000));
+
     lessor.follow(&checkpoint(60), Millis(30_000));
-    assert_eq!(knows(&lessor, 30_000), Some(60_000), "forgotten, since it is being renewed");
-    assert_eq!(knows(&lessor, 100_000), Some(0));
+    assert_eq!(reported_ms(&lessor, 30_000), Some(60_000), "a renewal resets the checkpoint");
+    assert_eq!(reported_ms(&lessor, 100_000), Some(0));
+
     lessor.follow(&gone(1), Millis(100_000));
-    assert_eq!(knows(&lessor, 100_000), None);
+    assert_eq!(reported_ms(&lessor, 100_000), None);
 }
 
 #[test]
-fn a_lesson_counts_for_the_beginning_it_was_made_for_and_takes_back_no_renewal_told_after_it() {
+fn stale_sync_is_ignored_and_later_renewals_are_kept() {
     let mut lessor = Lessor::new(UNHURRIED);
     let lease =
         Lease { ttl_s: 60, epoch: 1, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
-    let later = Lease { remaining_s: 20, ..lease.clone() };
-    lessor.restored(Millis(1_000), [(LeaseId(1), &lease), (LeaseId(2), &later)]);
-    let knows = |lessor: &Lessor| -> Vec<u64> {
-        lessor.report(None, 10, Millis(1_000)).iter().map(|it| it.left_ms).collect()
+    let checkpointed = Lease { remaining_s: 20, ..lease.clone() };
+    lessor.restored(Millis(1_000), [(LeaseId(1), &lease), (LeaseId(2), &checkpointed)]);
+    let reported_ms = |lessor: &Lessor| -> Vec<u64> {
+        lessor.report(None, 10, Millis(1_000)).iter().map(|entry| entry.left_ms).collect()
     };
-    assert_eq!(knows(&lessor), [60_000, 20_000], "what the log remembers");
+
+    assert_eq!(reported_ms(&lessor), [60_000, 20_000], "the times from the log");
     let RecordStatus { resets, complete } = lessor.record_status();
     assert!(!complete);
-    let lesson = |left_ms| [1, 2, 3].map(|id| MaxRemaining { id: LeaseId(id), left_ms });
-    lessor.apply_sync(resets - 1, 9, &lesson(1), true, Millis(1_000));
-    assert_eq!((knows(&lessor), lessor.record_status().complete), (vec![60_000, 20_000], false));
-    lessor.apply_sync(resets, 9, &lesson(30_000), false, Millis(1_000));
-    assert_eq!((knows(&lessor), lessor.record_status().complete), (vec![30_000, 20_000], false));
+
+    let sync = |left_ms| [1, 2, 3].map(|id| MaxRemaining { id: LeaseId(id), left_ms });
+    lessor.apply_sync(resets - 1, 9, &sync(1), true, Millis(1_000));
+    assert_eq!((reported_ms(&lessor), lessor.record_status().complete), (vec![60_000, 20_000], false));
+    lessor.apply_sync(resets, 9, &sync(30_000), false, Millis(1_000));
+    assert_eq!((reported_ms(&lessor), lessor.record_status().complete), (vec![30_000, 20_000], false));
+
     lessor.renewal_announced([LeaseId(1)], Millis(1_000));
     lessor.apply_sync(resets, 9, &[], true, Millis(1_000));
-    assert_eq!((knows(&lessor), lessor.record_status().complete), (vec![60_000, 20_000], true));
+    assert_eq!((reported_ms(&lessor), lessor.record_status().complete), (vec![60_000, 20_000], true));
+
     // A leader that has applied less may mean an older lease with the same id.
     lessor.follow(&granted(1, 60, 10), Millis(1_000));
-    lessor.apply_sync(resets, 9, &lesson(1), true, Millis(1_000));
-    assert_eq!(knows(&lessor), [60_000, 1]);
+    lessor.apply_sync(resets, 9, &sync(1), true, Millis(1_000));
+    assert_eq!(reported_ms(&lessor), [60_000, 1]);
+
     // A moved member changes nothing. After a change of voters, it is possible that none of them
     // was told of the last renewal.
     lessor.follow(&Effect::MembersChanged { voters: false }, Millis(1_000));
-    assert_eq!(knows(&lessor), [60_000, 1]);
+    assert_eq!(reported_ms(&lessor), [60_000, 1]);
     lessor.follow(&Effect::MembersChanged { voters: true }, Millis(1_000));
-    assert_eq!(knows(&lessor), [60_000, 60_000]);
+    assert_eq!(reported_ms(&lessor), [60_000, 60_000]);
     assert_eq!(lessor.record_status(), RecordStatus { resets: resets + 1, complete: false });
 }
 
 #[test]
-fn a_leader_teaches_what_it_owes_and_not_what_it_gave_on_top_and_only_once_it_has_asked() {
+fn sync_waits_for_quorum_report_and_omits_extension() {
     let mut lessor = Lessor::new(UNHURRIED);
-    (1..=3).for_each(|id| lessor.follow(&granted(id, 60, id as u64), Millis(0)));
+    for id in 1..=3 {
+        lessor.follow(&granted(id, 60, id as u64), Millis(0));
+    }
     promote(&mut lessor, 2, 30_000, [(1, 60, 0), (2, 60, 0), (3, 60, 0)]);
     assert_eq!(lessor.lease_sync(None, 10, Millis(30_000)), None);
+
     recall(&mut lessor, 2, vec![], 1, 30_000);
     // Lease 1 is being renewed, lease 2 has been renewed, and lease 3 is idle.
     lessor.renewal_announced([LeaseId(1), LeaseId(2)], Millis(40_000));
     assert_eq!(renew(&mut lessor, 2, 40_000, 41_000), Renewal::Renewed { ttl_s: 60 });
-    let lesson = |after: Option<i64>, most| -> Vec<(i64, u64)> {
-        let lesson = lessor.lease_sync(after.map(LeaseId), most, Millis(50_000)).unwrap();
-        lesson.iter().map(|it| (it.id.0, it.left_ms)).collect()
+
+    let sync = |after: Option<i64>, limit| -> Vec<(i64, u64)> {
+        let entries = lessor.lease_sync(after.map(LeaseId), limit, Millis(50_000)).unwrap();
+        entries.iter().map(|entry| (entry.id.0, entry.left_ms)).collect()
     };
-    assert_eq!(lesson(None, 2), [(1, 50_000), (2, 51_000)]);
-    assert_eq!(lesson(Some(2), 2), [(3, 10_000)]);
+    assert_eq!(sync(None, 2), [(1, 50_000), (2, 51_000)]);
+    assert_eq!(sync(Some(2), 2), [(3, 10_000)]);
 }
 
 #[test]
-fn what_is_recalled_is_written_to_the_log_only_once_its_holder_had_time_to_come() {
+fn reported_deadline_is_checkpointed_after_extension() {
     let mut lessor = Lessor::new(CHECKPOINTING);
     lessor.follow(&granted(1, 60, 1), Millis(0));
     promote(&mut lessor, 2, 40_000, [(1, 60, 0)]);
     recall(&mut lessor, 2, vec![], 1, 40_000);
+
     assert_eq!(lessor.checkpoints_due(Millis(40_999), 10), vec![]);
     let checkpoint = Checkpoint { id: LeaseId(1), epoch: 1, remaining_s: 19 };
     assert_eq!(lessor.checkpoints_due(Millis(41_000), 10), vec![checkpoint]);
 }
 
 #[test]
-fn the_longest_ttl_there_is_overflows_nothing() {
+fn maximum_ttl_does_not_overflow() {
     let mut lessor = leader(CHECKPOINTING);
     lessor.follow(&granted(1, i64::MAX, 5), Millis(u64::MAX / 2));
     lessor.follow(&granted(2, -1, 5), Millis(0));

@@ -1,14 +1,14 @@
 //! Compares the lessor with two models under random histories. The *naive* model has one leader and
 //! a deadline for each lease. The *cluster* model checks what clients were promised across changes
-//! of leader. There, proposals are lost, delayed, repeated and reordered, members are told of
+//! of leader. There, proposals are lost, delayed, repeated and reordered, members are notified of
 //! renewals late or never, and former leaders do not know yet that they have been replaced.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 use tenure_state::{
-    Effect, Lease, LeaseId, LeaseOwner, Lessor, MaxRemaining, Millis, Pace, QuorumReport, RecordStatus,
-    Renewal,
+    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, MaxRemaining, Millis, Pace, QuorumReport,
+    RecordStatus, Renewal,
 };
 
 const PACE: Pace =
@@ -22,7 +22,7 @@ enum Step {
     Grant(i64, i64),
     Revoke(i64),
     /// A renewal arrives. It is answered at some later time, after the proof of leadership has
-    /// arrived and a majority has been told.
+    /// arrived and a majority has been notified.
     Ask(i64),
     Prove(usize),
     /// The renewal with this index is sent to a member.
@@ -35,7 +35,7 @@ enum Step {
     /// A member is asked for its records.
     Recall(usize),
     Recalled,
-    /// The leader sends its lease times to a member. With `true`, it uses an outdated standing of
+    /// The leader sends its lease times to a member. With `true`, it uses an outdated status of
     /// that member.
     Teach(usize, bool),
     MembersChanged,
@@ -67,7 +67,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => id.clone().prop_map(Step::Revoke),
         8 => id.prop_map(Step::Ask),
         6 => (0..3usize).prop_map(Step::Prove),
-        10 => (0..3usize, 0..MEMBERS).prop_map(|(which, member)| Step::Tell(which, member)),
+        10 => (0..3usize, 0..MEMBERS).prop_map(|(index, member)| Step::Tell(index, member)),
         8 => (0..3usize).prop_map(Step::Answer),
         12 => (0..MEMBERS).prop_map(Step::Deliver),
         3 => (0..MEMBERS).prop_map(Step::Vote),
@@ -108,7 +108,7 @@ struct Member {
     vote: u64,
     /// Messages to the member that have not arrived, in order, each with the sender's term.
     lane: VecDeque<(u64, Said)>,
-    /// The member's standing when the leader last asked for it.
+    /// The member's record status when the leader last asked for it.
     standing: RecordStatus,
 }
 
@@ -119,7 +119,7 @@ enum Said {
     Lesson(u64, u64, Vec<MaxRemaining>),
 }
 
-/// A renewal that waits for its proof of leadership, and until enough members have been told.
+/// A renewal that waits for its proof of leadership, and until enough members have been notified.
 struct Question {
     number: u64,
     lease: LeaseId,
@@ -172,6 +172,7 @@ impl Cluster {
         };
         let mut members: Vec<_> = (0..MEMBERS).map(member).collect();
         members[0].lessor.promote(1, 0, Millis(0), [], 1_000);
+
         Cluster {
             now: 0,
             members,
@@ -204,15 +205,21 @@ impl Cluster {
 
     /// Applies an effect. The leader follows it at once, the other members later.
     fn emit(&mut self, effect: Effect) {
-        self.members.iter_mut().for_each(|member| member.behind.push(effect.clone()));
+        for member in &mut self.members {
+            member.behind.push(effect.clone());
+        }
         self.catch_up(self.leader);
     }
 
     fn catch_up(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let Member { lessor, behind, remembered, followed, .. } = &mut self.members[member];
-        behind.drain(..).for_each(|effect| lessor.follow(&effect, clock));
-        (*remembered, *followed) = (self.remembered.clone(), self.index);
+        let Member { lessor, behind: backlog, remembered: leases, followed: applied_index, .. } =
+            &mut self.members[member];
+        for effect in backlog.drain(..) {
+            lessor.follow(&effect, clock);
+        }
+        *leases = self.remembered.clone();
+        *applied_index = self.index;
     }
 
     fn restore(&mut self, member: usize) {
@@ -220,76 +227,91 @@ impl Cluster {
         let leases = self.remembered.iter().map(|(id, lease)| (*id, lease));
         self.members[member].behind.clear();
         self.members[member].lessor.restored(clock, leases);
-        (self.members[member].remembered, self.members[member].followed) =
-            (self.remembered.clone(), self.index);
+        self.members[member].remembered = self.remembered.clone();
+        self.members[member].followed = self.index;
     }
 
     fn crash(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let Member { lessor, remembered, lane, standing, .. } = &mut self.members[member];
-        lane.clear();
-        *standing = RecordStatus::default();
+        let Member { lessor, remembered: leases, lane: inbox, standing: status, .. } =
+            &mut self.members[member];
+        inbox.clear();
+        *status = RecordStatus::default();
         lessor.demote();
-        lessor.restored(clock, remembered.iter().map(|(id, lease)| (*id, lease)));
-        self.questions.retain(|question| question.leader != member);
+        lessor.restored(clock, leases.iter().map(|(id, lease)| (*id, lease)));
+        self.questions.retain(|renewal| renewal.leader != member);
     }
 
     fn ask(&mut self, lease: LeaseId) {
         self.number += 1;
         let number = self.number;
-        let asked = self.now;
+        let requested_ms = self.now;
         let leader = self.leader;
         let term = self.term;
+
         let clock = self.clock();
         self.lessor().renewal_announced([lease], clock);
-        let told = BTreeSet::from([leader]);
-        let birth = self.births.get(&lease).copied().unwrap_or_default();
-        self.questions.push(Question { number, lease, birth, asked, leader, term, proven: false, told });
+        let acked = BTreeSet::from([leader]);
+        let generation = self.births.get(&lease).copied().unwrap_or_default();
+        self.questions.push(Question {
+            number,
+            lease,
+            birth: generation,
+            asked: requested_ms,
+            leader,
+            term,
+            proven: false,
+            told: acked,
+        });
     }
 
     /// Delivers the next message to a member, which ignores it unless its vote belongs to the
     /// sender's term.
     fn deliver(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let Some((term, said)) = self.members[member].lane.pop_front() else { return };
+        let Some((term, message)) = self.members[member].lane.pop_front() else { return };
         if self.members[member].vote != term {
             return;
         }
-        match said {
+
+        match message {
             Said::Renewal(number, lease) => {
                 self.members[member].lessor.renewal_announced([lease], clock);
-                let question = self.questions.iter_mut().find(|question| question.number == number);
-                question.into_iter().for_each(|question| _ = question.told.insert(member));
+                if let Some(renewal) = self.questions.iter_mut().find(|renewal| renewal.number == number) {
+                    renewal.told.insert(member);
+                }
             }
-            Said::Lesson(resets, applied, lesson) => {
-                self.members[member].lessor.apply_sync(resets, applied, &lesson, true, clock);
+            Said::Lesson(resets, applied, sync) => {
+                self.members[member].lessor.apply_sync(resets, applied, &sync, true, clock);
             }
         }
     }
 
     fn teach(&mut self, member: usize, stale: bool) {
         let clock = self.clock();
-        let now = self.members[member].lessor.record_status();
-        let known = std::mem::replace(&mut self.members[member].standing, now);
-        let resets = if stale { known.resets } else { now.resets };
-        let Some(lesson) = self.lessor().lease_sync(None, 10, clock) else { return };
-        let said = (self.term, Said::Lesson(resets, self.members[self.leader].followed, lesson));
-        self.members[member].lane.push_back(said);
+        let current = self.members[member].lessor.record_status();
+        let previous = std::mem::replace(&mut self.members[member].standing, current);
+        let resets = if stale { previous.resets } else { current.resets };
+
+        let Some(sync) = self.lessor().lease_sync(None, 10, clock) else { return };
+        let message = (self.term, Said::Lesson(resets, self.members[self.leader].followed, sync));
+        self.members[member].lane.push_back(message);
     }
 
     fn recall(&mut self, member: usize) {
         if member == self.leader || self.members[member].vote != self.term {
             return;
         }
+
         self.catch_up(member);
-        let known = self.members[member].lessor.report(None, 10, self.clock_of(member));
+        let records = self.members[member].lessor.report(None, 10, self.clock_of(member));
         let clock = self.clock();
-        let known = known.iter().map(|it| (it.id, clock.plus(it.left_ms))).collect();
-        self.answers.entry(member).or_insert(known);
+        let records = records.iter().map(|entry| (entry.id, clock.plus(entry.left_ms))).collect();
+        self.answers.entry(member).or_insert(records);
     }
 
-    fn take(&mut self, which: usize) -> Option<Proposal> {
-        (which < self.in_flight.len()).then(|| self.in_flight.remove(which))
+    fn take(&mut self, index: usize) -> Option<Proposal> {
+        (index < self.in_flight.len()).then(|| self.in_flight.remove(index))
     }
 
     fn step(&mut self, step: Step) {
@@ -301,29 +323,26 @@ impl Cluster {
                     self.forget(LeaseId(id));
                 }
             }
-            Step::ProposeExpired(most) => self.propose_expired(most),
+            Step::ProposeExpired(limit) => self.propose_expired(limit),
             Step::ProposeCheckpoints => {
                 let clock = self.clock();
-                for it in self.lessor().checkpoints_due(clock, 10) {
-                    let id = it.id;
-                    let epoch = it.epoch;
-                    let remaining_s = it.remaining_s;
+                for Checkpoint { id, epoch, remaining_s } in self.lessor().checkpoints_due(clock, 10) {
                     self.in_flight.push(Proposal::Checkpoint { term: self.term, id, epoch, remaining_s });
                 }
             }
-            Step::Apply(which) => {
-                if let Some(proposal) = self.take(which) {
+            Step::Apply(index) => {
+                if let Some(proposal) = self.take(index) {
                     self.apply(proposal);
                 }
             }
-            Step::Fail(which) => {
-                if let Some(Proposal::Expire { leases, .. }) = self.in_flight.get(which) {
+            Step::Fail(index) => {
+                if let Some(Proposal::Expire { leases, .. }) = self.in_flight.get(index) {
                     let clock = self.clock();
                     self.members[self.leader].lessor.expiry_failed(leases.iter().map(|(id, _)| *id), clock);
                 }
             }
-            Step::Lose(which) => {
-                if let Some(Proposal::Expire { leases, .. }) = self.take(which) {
+            Step::Lose(index) => {
+                if let Some(Proposal::Expire { leases, .. }) = self.take(index) {
                     let clock = self.clock();
                     self.members[self.leader].lessor.expiry_failed(leases.iter().map(|(id, _)| *id), clock);
                 }
@@ -333,30 +352,30 @@ impl Cluster {
             Step::Restore(member) if member != self.leader => self.restore(member),
             Step::Crash(member) if member != self.leader => self.crash(member),
             Step::Restore(_) | Step::Crash(_) => {}
-            of_renewals => self.renewal_step(of_renewals),
+            other => self.renewal_step(other),
         }
     }
 
     fn renewal_step(&mut self, step: Step) {
         match step {
             Step::Ask(id) => self.ask(LeaseId(id)),
-            Step::Prove(which) => {
+            Step::Prove(index) => {
                 let term = self.term;
-                let question = self.questions.get_mut(which).filter(|question| question.term == term);
-                question.into_iter().for_each(|question| question.proven = true);
-            }
-            Step::Tell(which, member) => {
-                if let Some(question) = self.questions.get(which).filter(|question| question.leader != member)
-                {
-                    let said = (question.term, Said::Renewal(question.number, question.lease));
-                    self.members[member].lane.push_back(said);
+                if let Some(renewal) = self.questions.get_mut(index).filter(|renewal| renewal.term == term) {
+                    renewal.proven = true;
                 }
             }
-            Step::Answer(which) => {
-                let question = self.questions.get(which);
-                if question.is_some_and(|question| question.proven && question.told.len() > MEMBERS / 2) {
-                    let question = self.questions.remove(which);
-                    self.renew(&question);
+            Step::Tell(index, member) => {
+                if let Some(renewal) = self.questions.get(index).filter(|renewal| renewal.leader != member) {
+                    let message = (renewal.term, Said::Renewal(renewal.number, renewal.lease));
+                    self.members[member].lane.push_back(message);
+                }
+            }
+            Step::Answer(index) => {
+                let renewal = self.questions.get(index);
+                if renewal.is_some_and(|renewal| renewal.proven && renewal.told.len() > MEMBERS / 2) {
+                    let renewal = self.questions.remove(index);
+                    self.renew(&renewal);
                 }
             }
             Step::Deliver(member) => self.deliver(member),
@@ -367,13 +386,13 @@ impl Cluster {
                     let term = self.term;
                     let clock = self.clock();
                     let others = self.answers.values().cloned().collect();
-                    let said = QuorumReport { others, majority: MEMBERS / 2 + 1 };
-                    self.lessor().apply_report(term, &said, None, 10, clock);
+                    let report = QuorumReport { others, majority: MEMBERS / 2 + 1 };
+                    self.lessor().apply_report(term, &report, None, 10, clock);
                 }
             }
             Step::Teach(member, stale) => self.teach(member, stale),
             Step::MembersChanged => self.emit(Effect::MembersChanged { voters: true }),
-            _ => unreachable!("the other steps are taken elsewhere"),
+            _ => unreachable!("`step` handles the other steps"),
         }
     }
 
@@ -381,6 +400,7 @@ impl Cluster {
         if self.remembered.contains_key(&id) {
             return;
         }
+
         self.index += 1;
         let lease = Lease {
             ttl_s,
@@ -390,6 +410,7 @@ impl Cluster {
             owner: LeaseOwner::Unknown,
         };
         self.remembered.insert(id, lease);
+
         *self.births.entry(id).or_default() += 1;
         self.ended.remove(&id);
         self.promised.insert(id, self.now + ttl_s as u64 * 1_000);
@@ -398,49 +419,55 @@ impl Cluster {
 
     /// Answers a renewal at the member that was asked. That member may have been replaced
     /// meanwhile, but its earlier proof of leadership is still valid.
-    fn renew(&mut self, question: &Question) {
-        let Question { lease: id, asked, leader, .. } = *question;
-        let asked_at = Millis(asked + self.members[leader].clock_offset);
+    fn renew(&mut self, renewal: &Question) {
+        let Question { lease: id, asked: requested_ms, leader, .. } = *renewal;
+        let requested_at = Millis(requested_ms + self.members[leader].clock_offset);
         let clock = self.clock_of(leader);
-        let mut answer = self.members[leader].lessor.renew(id, asked_at, clock);
-        let leads = (leader, question.term) == (self.leader, self.term);
-        if let Renewal::ForgetCheckpoint { epoch, ttl_s } = answer
-            && leads
+        let mut response = self.members[leader].lessor.renew(id, requested_at, clock);
+
+        let is_leader = (leader, renewal.term) == (self.leader, self.term);
+        if let Renewal::ForgetCheckpoint { epoch, ttl_s } = response
+            && is_leader
         {
             self.apply(Proposal::Checkpoint { term: self.term, id, epoch, remaining_s: ttl_s });
-            answer = self.members[leader].lessor.renew(id, asked_at, clock);
+            response = self.members[leader].lessor.renew(id, requested_at, clock);
         }
-        match answer {
+
+        match response {
             Renewal::Renewed { ttl_s } => {
-                assert!(!leads || !self.leaving.contains(&id), "renewed although its removal was decided");
-                let until = asked + ttl_s as u64 * 1_000;
+                assert!(
+                    !is_leader || !self.leaving.contains(&id),
+                    "renewed although its removal was decided"
+                );
+                let until = requested_ms + ttl_s as u64 * 1_000;
                 // A former leader may not know yet that the lease is gone. If another lease with
                 // this id has been granted since, its response could mean either and is not
                 // checked.
-                let same = leads || self.births.get(&id) == Some(&question.birth);
+                let same_lease = is_leader || self.births.get(&id) == Some(&renewal.birth);
                 if let Some(ended) =
-                    self.ended.get(&id).filter(|_| same && !self.remembered.contains_key(&id))
+                    self.ended.get(&id).filter(|_| same_lease && !self.remembered.contains_key(&id))
                 {
-                    assert!(until <= *ended, "said to last until {until}, and was removed at {ended}");
-                } else if same {
+                    assert!(until <= *ended, "renewed until {until}, but removed at {ended}");
+                } else if same_lease {
                     let promised = self.promised.get_mut(&id).unwrap();
                     *promised = (*promised).max(until);
                 }
             }
-            Renewal::Leaving if leads => {
-                assert!(self.promised[&id] <= self.now, "said to be leaving before its time");
+            Renewal::Leaving if is_leader => {
+                assert!(self.promised[&id] <= self.now, "reported as expiring before its deadline");
                 self.leaving.insert(id);
             }
-            Renewal::Unknown if leads => assert!(!self.remembered.contains_key(&id)),
-            _ if leads => panic!("{answer:?} once forgotten"),
+            Renewal::Unknown if is_leader => assert!(!self.remembered.contains_key(&id)),
+            _ if is_leader => panic!("unexpected {response:?} after the checkpoint was reset"),
             _ => {}
         }
     }
 
-    fn propose_expired(&mut self, most: usize) {
+    fn propose_expired(&mut self, limit: usize) {
         let clock = self.clock();
-        let leases = self.lessor().expired(clock, most);
-        assert!(leases.len() <= most);
+        let leases = self.lessor().expired(clock, limit);
+        assert!(leases.len() <= limit);
+
         for (id, epoch) in &leases {
             assert_eq!(self.remembered[id].epoch, *epoch);
             self.leaving.insert(*id);
@@ -456,8 +483,9 @@ impl Cluster {
         match proposal {
             Proposal::Expire { term, leases } => {
                 for (id, epoch) in leases {
-                    if term == self.term && self.remembered.get(&id).is_some_and(|it| it.epoch == epoch) {
-                        assert!(self.promised[&id] <= self.now, "removed before its time");
+                    if term == self.term && self.remembered.get(&id).is_some_and(|lease| lease.epoch == epoch)
+                    {
+                        assert!(self.promised[&id] <= self.now, "removed before its deadline");
                         self.ended.insert(id, self.now);
                         self.forget(id);
                     } else {
@@ -467,9 +495,12 @@ impl Cluster {
             }
             Proposal::Checkpoint { term, id, epoch, remaining_s } => {
                 let index = self.index;
-                let Some(it) = self.remembered.get_mut(&id).filter(|it| it.epoch == epoch) else { return };
+                let Some(lease) = self.remembered.get_mut(&id).filter(|lease| lease.epoch == epoch) else {
+                    return;
+                };
                 if term == self.term {
-                    (it.remaining_s, it.epoch) = (remaining_s, index);
+                    lease.remaining_s = remaining_s;
+                    lease.epoch = index;
                     self.emit(Effect::LeaseCheckpointed { id, remaining_s, epoch: index });
                 }
             }
@@ -487,19 +518,21 @@ impl Cluster {
         self.term += 1;
         self.leaving.clear();
         self.answers.clear();
+
         // The former leader continues to count until it learns of the change. Its proposals have no
         // effect.
         self.leader = to;
-        self.questions.retain(|question| question.leader != to);
+        self.questions.retain(|renewal| renewal.leader != to);
         self.members[to].vote = self.term;
         self.members[(to + voter) % MEMBERS].vote = self.term;
         if !late {
             self.catch_up(to);
         }
+
         let clock = self.clock();
-        let followed = self.members[to].followed;
+        let applied_index = self.members[to].followed;
         let leases = self.remembered.iter().map(|(id, lease)| (*id, lease));
-        self.members[to].lessor.promote(self.term, followed, clock, leases, 1_000);
+        self.members[to].lessor.promote(self.term, applied_index, clock, leases, 1_000);
         self.catch_up(to);
     }
 
@@ -515,6 +548,7 @@ impl Cluster {
                 self.apply(proposal);
             }
         }
+
         assert!(self.remembered.is_empty() && self.lessor().is_empty(), "{:?}", self.remembered);
     }
 }
@@ -534,17 +568,33 @@ struct NaiveLease {
 
 impl Naive {
     fn due(&self, now: u64) -> BTreeSet<LeaseId> {
-        let due = |it: &NaiveLease| it.due.is_some_and(|due| due <= now);
-        self.leases.iter().filter(|(_, it)| due(it)).map(|(id, _)| *id).collect()
+        let due = |lease: &NaiveLease| lease.due.is_some_and(|due| due <= now);
+        self.leases.iter().filter(|(_, lease)| due(lease)).map(|(id, _)| *id).collect()
+    }
+
+    fn assert_matches(&self, lessor: &mut Lessor, now: u64) {
+        let next_due = self.leases.values().filter_map(|lease| lease.due).min();
+        assert_eq!(lessor.len(), self.leases.len());
+        assert_eq!(lessor.next_due().map(|due| due.0), next_due);
+
+        let mut order: Vec<_> = self.leases.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
+        order.sort();
+        assert_eq!(lessor.ids_by_deadline().unwrap(), order.iter().map(|(_, id)| *id).collect::<Vec<_>>());
+
+        for (id, lease) in &self.leases {
+            let remaining_s = lessor.remaining(*id, Millis(now)).unwrap().remaining_s;
+            assert_eq!(remaining_s as u64, lease.deadline.saturating_sub(now) / 1_000);
+        }
     }
 }
 
 fn run_naive(steps: Vec<Step>) {
     let mut lessor = Lessor::new(Pace { checkpoint_interval_ms: None, ..PACE });
     lessor.promote(1, 0, Millis(0), [], 0);
-    let mut naive = Naive::default();
+    let mut model = Naive::default();
     let mut now = 0;
-    let mut all_asked = Vec::new();
+    let mut pending = Vec::new();
+
     for step in steps {
         match step {
             Step::WaitMs(ms) => now += ms,
@@ -553,59 +603,56 @@ fn run_naive(steps: Vec<Step>) {
                 let ttl_ms = ttl_s as u64 * 1_000;
                 let deadline = now + ttl_ms;
                 lessor.follow(&Effect::LeaseGranted { id, ttl_s, epoch: 1 }, Millis(now));
-                naive.leases.insert(id, NaiveLease { ttl_ms, deadline, due: Some(deadline), leaving: false });
+                model.leases.insert(id, NaiveLease { ttl_ms, deadline, due: Some(deadline), leaving: false });
             }
             Step::Revoke(id) => {
                 lessor.follow(&Effect::LeaseGone { id: LeaseId(id) }, Millis(now));
-                naive.leases.remove(&LeaseId(id));
+                model.leases.remove(&LeaseId(id));
             }
-            Step::Ask(id) => all_asked.push((LeaseId(id), now)),
-            Step::Answer(which) => {
-                if which >= all_asked.len() {
+            Step::Ask(id) => pending.push((LeaseId(id), now)),
+            Step::Answer(index) => {
+                if index >= pending.len() {
                     continue;
                 }
-                let (id, asked) = all_asked.remove(which);
-                let answer = lessor.renew(id, Millis(asked), Millis(now));
-                let Some(it) = naive.leases.get_mut(&id) else {
-                    assert_eq!(answer, Renewal::Unknown);
+                let (id, requested_ms) = pending.remove(index);
+                let response = lessor.renew(id, Millis(requested_ms), Millis(now));
+                let Some(lease) = model.leases.get_mut(&id) else {
+                    assert_eq!(response, Renewal::Unknown);
                     continue;
                 };
-                it.leaving |= it.deadline <= asked;
-                if it.leaving {
-                    assert_eq!(answer, Renewal::Leaving);
+
+                lease.leaving |= lease.deadline <= requested_ms;
+                if lease.leaving {
+                    assert_eq!(response, Renewal::Leaving);
                 } else {
-                    assert_eq!(answer, Renewal::Renewed { ttl_s: it.ttl_ms as i64 / 1_000 });
-                    it.deadline = it.deadline.max(now + it.ttl_ms);
-                    it.due = Some(it.deadline);
+                    assert_eq!(response, Renewal::Renewed { ttl_s: lease.ttl_ms as i64 / 1_000 });
+                    lease.deadline = lease.deadline.max(now + lease.ttl_ms);
+                    lease.due = Some(lease.deadline);
                 }
             }
             Step::ProposeExpired(_) | Step::ProposeCheckpoints | Step::Apply(_) => {
-                let handed_out: Vec<_> =
+                let expired: Vec<_> =
                     lessor.expired(Millis(now), 100).into_iter().map(|(id, _)| id).collect();
-                assert_eq!(handed_out.iter().copied().collect::<BTreeSet<_>>(), naive.due(now));
-                for id in handed_out {
-                    let it = naive.leases.get_mut(&id).unwrap();
-                    (it.leaving, it.due) = (true, None);
+                assert_eq!(expired.iter().copied().collect::<BTreeSet<_>>(), model.due(now));
+                for id in expired {
+                    let lease = model.leases.get_mut(&id).unwrap();
+                    lease.leaving = true;
+                    lease.due = None;
                 }
             }
-            Step::Fail(which) | Step::Lose(which) => {
-                let id = LeaseId(which as i64);
+            Step::Fail(index) | Step::Lose(index) => {
+                let id = LeaseId(index as i64);
                 lessor.expiry_failed([id], Millis(now));
-                if let Some(it) = naive.leases.get_mut(&id).filter(|it| it.leaving && it.due.is_none()) {
-                    it.due = Some(now);
+                if let Some(lease) =
+                    model.leases.get_mut(&id).filter(|lease| lease.leaving && lease.due.is_none())
+                {
+                    lease.due = Some(now);
                 }
             }
             _ => {}
         }
-        assert_eq!(lessor.len(), naive.leases.len());
-        assert_eq!(lessor.next_due().map(|due| due.0), naive.leases.values().filter_map(|it| it.due).min());
-        let mut order: Vec<_> = naive.leases.iter().map(|(id, it)| (it.deadline, *id)).collect();
-        order.sort();
-        assert_eq!(lessor.ids_by_deadline().unwrap(), order.iter().map(|(_, id)| *id).collect::<Vec<_>>());
-        for (id, it) in &naive.leases {
-            let left = lessor.remaining(*id, Millis(now)).unwrap().remaining_s;
-            assert_eq!(left as u64, it.deadline.saturating_sub(now) / 1_000);
-        }
+
+        model.assert_matches(&mut lessor, now);
     }
 }
 
@@ -613,12 +660,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn one_leader_counts_as_the_naive_model_does(steps in prop::collection::vec(step(), 1..150)) {
+    fn single_leader_matches_model(steps in prop::collection::vec(step(), 1..150)) {
         run_naive(steps);
     }
 
     #[test]
-    fn no_lease_ends_before_what_its_client_was_told_whoever_leads(
+    fn no_lease_expires_early_across_leader_changes(
         steps in prop::collection::vec(step(), 1..200),
     ) {
         let mut cluster = Cluster::new();

@@ -61,10 +61,15 @@ fn interval() -> impl Strategy<Value = Interval> {
 
 fn spec() -> impl Strategy<Value = WatchSpec> {
     (interval(), prop::sample::select(vec![0, 0, 0, 1, 2]), any::<[bool; 4]>(), any::<[bool; 2]>()).prop_map(
-        |(interval, watch_id, [no_put, no_delete, fragment, progress_notify], [rarely, too])| WatchSpec {
+        |(
+            interval,
+            watch_id,
+            [no_put, no_delete, fragment, progress_notify],
+            [filter_puts, filter_deletes],
+        )| WatchSpec {
             watch_id: WatchId(watch_id),
-            no_put: no_put && rarely,
-            no_delete: no_delete && too,
+            no_put: no_put && filter_puts,
+            no_delete: no_delete && filter_deletes,
             fragment,
             progress_notify,
             ..WatchSpec::new(interval, Revision(0))
@@ -94,13 +99,13 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn limits() -> impl Strategy<Value = Limits> {
     (1..8usize, 1..4usize, 1..5usize, 1..6usize, 40..200usize).prop_map(
-        |(ring_changes, pending, batch_revisions, looks, fragment_bytes)| Limits {
+        |(ring_changes, pending, batch_revisions, step_cost, fragment_bytes)| Limits {
             ring_changes,
             ring_bytes: 1 << 20,
             pending,
             batch_revisions,
             batch_bytes: 400,
-            looks,
+            looks: step_cost,
             fragment_bytes,
             watchers: 1_000,
         },
@@ -161,17 +166,19 @@ impl World {
                 previous: Previous::Nothing,
             }
         };
+
         // Transactions change keys in any order.
         let mut ops = Vec::from_iter(ops);
         let shift = self.history.len() % ops.len();
         ops.rotate_left(shift);
+
         let change = Arc::new(Change { revision, events: ops.into_iter().enumerate().map(event).collect() });
         self.history.push(change.clone());
         change
     }
 
     fn step(&mut self, step: Step) {
-        let picked = |streams: &[StreamId], number: usize| streams.get(number).copied();
+        let stream_at = |streams: &[StreamId], number: usize| streams.get(number).copied();
         match step {
             Step::Happen(ops) => {
                 let change = self.record(ops);
@@ -186,31 +193,31 @@ impl World {
             Step::Open if self.streams.len() < 3 => self.streams.push(self.hub.open_stream()),
             Step::Open => {}
             Step::Create(number, spec, start) => {
-                if let Some(stream) = picked(&self.streams, number) {
+                if let Some(stream) = stream_at(&self.streams, number) {
                     self.create(stream, spec, start);
                 }
             }
             Step::Cancel(number, id) => {
-                let Some(stream) = picked(&self.streams, number) else { return };
+                let Some(stream) = stream_at(&self.streams, number) else { return };
                 let known = self.expected.remove(&(stream, WatchId(id))).is_some();
                 assert_eq!(self.hub.cancel(stream, WatchId(id)), known);
                 self.due.insert(stream);
             }
             Step::Close(number) => {
-                let Some(stream) = picked(&self.streams, number) else { return };
+                let Some(stream) = stream_at(&self.streams, number) else { return };
                 self.streams.remove(number);
                 self.hub.close_stream(stream);
-                self.expected.retain(|(of, _), _| *of != stream);
+                self.expected.retain(|(owner, _), _| *owner != stream);
                 self.due.remove(&stream);
                 self.requests.remove(&stream);
             }
             Step::Pull(number, times) => {
-                let Some(stream) = picked(&self.streams, number) else { return };
+                let Some(stream) = stream_at(&self.streams, number) else { return };
                 for _ in 0..times {
                     self.pull(stream);
                 }
             }
-            Step::Answer(most) => self.answer(most),
+            Step::Answer(limit) => self.answer(limit),
             Step::Compact(distance) => {
                 let revision = Revision(self.now().0 + distance);
                 if revision > self.compacted {
@@ -226,14 +233,14 @@ impl World {
                 self.wake(woken);
             }
             Step::Request(number) => {
-                let Some(stream) = picked(&self.streams, number) else { return };
+                let Some(stream) = stream_at(&self.streams, number) else { return };
                 if self.hub.progress_request(stream) {
                     *self.requests.entry(stream).or_default() += 1;
                     self.due.insert(stream);
                 }
             }
             Step::Tick(number) => {
-                let Some(stream) = picked(&self.streams, number) else { return };
+                let Some(stream) = stream_at(&self.streams, number) else { return };
                 if self.hub.tick_progress(stream) {
                     self.due.insert(stream);
                 }
@@ -247,23 +254,24 @@ impl World {
     }
 
     fn wake(&mut self, woken: Vec<StreamId>) {
-        let once: BTreeSet<_> = woken.iter().collect();
-        assert_eq!(once.len(), woken.len(), "woken twice by one change");
+        let unique: BTreeSet<_> = woken.iter().collect();
+        assert_eq!(unique.len(), woken.len(), "woken twice by one change");
         self.due.extend(woken);
     }
 
     fn create(&mut self, stream: StreamId, mut spec: WatchSpec, start: Option<i64>) {
-        let now = self.now();
-        spec.start = Revision(start.map_or(0, |distance| now.0 + distance));
-        let taken = spec.watch_id.0 != 0 && self.expected.contains_key(&(stream, spec.watch_id));
+        let current = self.now();
+        spec.start = Revision(start.map_or(0, |distance| current.0 + distance));
+        let id_in_use = spec.watch_id.0 != 0 && self.expected.contains_key(&(stream, spec.watch_id));
         let created = self.hub.create(stream, &spec);
-        if spec.start.0 < 0 || taken {
+        if spec.start.0 < 0 || id_in_use {
             assert!(created.is_err());
             return;
         }
+
         let created = created.unwrap();
-        assert_eq!(created.revision, now);
-        let next = if spec.start.0 == 0 { now.next() } else { spec.start };
+        assert_eq!(created.revision, current);
+        let next = if spec.start.0 == 0 { current.next() } else { spec.start };
         let expectation = Expectation { spec, next, partial: Vec::new(), ended: false };
         assert!(self.expected.insert((stream, created.watch_id), expectation).is_none());
         self.due.insert(stream);
@@ -271,12 +279,13 @@ impl World {
 
     /// Pulls once. Returns false if the stream was idle.
     fn pull(&mut self, stream: StreamId) -> bool {
-        let now = self.now();
-        let said = self.hub.pull(stream);
-        if said != Pull::Idle {
-            assert!(self.due.contains(&stream), "{said:?} for a stream that was not woken");
+        let current = self.now();
+        let pulled = self.hub.pull(stream);
+        if pulled != Pull::Idle {
+            assert!(self.due.contains(&stream), "{pulled:?} for a stream that was not woken");
         }
-        match said {
+
+        match pulled {
             Pull::Idle => {
                 self.due.remove(&stream);
                 return false;
@@ -285,28 +294,28 @@ impl World {
             Pull::Events(delivery) => self.deliver(stream, &delivery),
             Pull::Canceled { watch_id, compact_revision } => {
                 assert_eq!(compact_revision, self.compacted);
-                let it = self.expected.get_mut(&(stream, watch_id)).unwrap();
-                assert!(it.next < self.compacted && !it.ended);
-                it.ended = true;
+                let expectation = self.expected.get_mut(&(stream, watch_id)).unwrap();
+                assert!(expectation.next < self.compacted && !expectation.ended);
+                expectation.ended = true;
             }
             Pull::Progress { watch_id: WatchId::ALL, header_revision } => {
-                assert!(header_revision <= now);
-                let owed = self.requests.get_mut(&stream).unwrap();
-                *owed = owed.checked_sub(1).unwrap();
-                for ((of, _), it) in &mut self.expected {
-                    if *of == stream && !it.ended {
-                        it.told_up_to(&self.history, header_revision);
+                assert!(header_revision <= current);
+                let outstanding = self.requests.get_mut(&stream).unwrap();
+                *outstanding = outstanding.checked_sub(1).unwrap();
+                for ((owner, _), expectation) in &mut self.expected {
+                    if *owner == stream && !expectation.ended {
+                        expectation.told_up_to(&self.history, header_revision);
                     }
                 }
             }
             Pull::Progress { watch_id, header_revision } => {
-                assert!((now.0 - self.hub.backlog() as i64..=now.0).contains(&header_revision.0));
-                let it = self.expected.get_mut(&(stream, watch_id)).unwrap();
-                assert!(it.spec.progress_notify);
-                it.told_up_to(&self.history, header_revision);
+                assert!((current.0 - self.hub.backlog() as i64..=current.0).contains(&header_revision.0));
+                let expectation = self.expected.get_mut(&(stream, watch_id)).unwrap();
+                assert!(expectation.spec.progress_notify);
+                expectation.told_up_to(&self.history, header_revision);
             }
             Pull::NeedHistory(request) => {
-                assert!(request.from <= request.upto && request.upto <= now);
+                assert!(request.from <= request.upto && request.upto <= current);
                 self.questions.push(request);
             }
         }
@@ -314,24 +323,27 @@ impl World {
     }
 
     fn deliver(&mut self, stream: StreamId, delivery: &Delivery) {
-        let it = self.expected.get_mut(&(stream, delivery.watch_id)).expect("it was not canceled");
-        assert!(!it.ended);
-        it.partial.extend(delivery.events().map(|event| event.place));
+        let expectation =
+            self.expected.get_mut(&(stream, delivery.watch_id)).expect("a canceled watcher received events");
+        assert!(!expectation.ended);
+        expectation.partial.extend(delivery.events().map(|event| event.place));
         if delivery.fragment {
-            assert!(it.spec.fragment);
+            assert!(expectation.spec.fragment);
             return;
         }
-        let told = std::mem::take(&mut it.partial);
-        let last = told.last().expect("no response is empty").revision();
-        assert_eq!(told, it.wanted(&self.history, last), "all up to {last}, and nothing else");
+
+        let delivered = std::mem::take(&mut expectation.partial);
+        let last = delivered.last().expect("no response is empty").revision();
+        assert_eq!(delivered, expectation.wanted(&self.history, last), "events up to revision {last} differ");
         assert!(last <= delivery.header_revision && delivery.header_revision <= self.hub.current());
-        it.next = last.next();
+        expectation.next = last.next();
     }
 
-    fn answer(&mut self, most: i64) {
+    fn answer(&mut self, limit: i64) {
         if self.questions.is_empty() {
             return;
         }
+
         let request = self.questions.remove(0);
         let from = request.from;
         // The stream may have been closed meanwhile. The hub must then ignore the answer.
@@ -342,11 +354,12 @@ impl World {
             self.hub.history_compacted(&request, self.compacted);
             return;
         }
-        let upto = Revision(request.upto.0.min(from.0 + most - 1));
-        let of_interval = |change: &&Arc<Change>| {
+
+        let upto = Revision(request.upto.0.min(from.0 + limit - 1));
+        let in_interval = |change: &&Arc<Change>| {
             change.revision >= from && change.events.iter().any(|event| request.interval.contains(&event.key))
         };
-        let changes: Vec<_> = self.history.iter().filter(of_interval).cloned().collect();
+        let changes: Vec<_> = self.history.iter().filter(in_interval).cloned().collect();
         self.hub.history(&request, upto, &changes);
     }
 
@@ -356,18 +369,22 @@ impl World {
         self.advance(usize::MAX);
         loop {
             while let Some(stream) = self.due.first().copied() {
-                assert!((0..100_000).any(|_| !self.pull(stream)), "a stream never comes to the end");
+                assert!((0..100_000).any(|_| !self.pull(stream)), "a stream never becomes idle");
             }
             if self.questions.is_empty() {
                 break;
             }
             self.answer(5);
         }
-        let now = self.now();
-        for it in self.expected.values_mut().filter(|it| !it.ended) {
-            it.told_up_to(&self.history, now);
+
+        let current = self.now();
+        for expectation in self.expected.values_mut().filter(|expectation| !expectation.ended) {
+            expectation.told_up_to(&self.history, current);
         }
-        assert!(self.requests.values().all(|owed| *owed == 0), "all promised progress was told");
+        assert!(
+            self.requests.values().all(|outstanding| *outstanding == 0),
+            "a progress request got no response"
+        );
         assert_eq!((self.hub.stats().slow, self.hub.stats().pending), (0, 0));
         for stream in self.streams.clone() {
             assert!(!self.pull(stream), "nothing is left for a stream that was not woken");
@@ -378,17 +395,17 @@ impl World {
 impl Expectation {
     /// Returns the events up to this revision that have yet to be delivered.
     fn wanted(&self, history: &[Arc<Change>], upto: Revision) -> Vec<Place> {
-        let changes = history.iter().filter(|it| self.next <= it.revision && it.revision <= upto);
-        let wanted = |event: &&Event| {
+        let changes = history.iter().filter(|change| self.next <= change.revision && change.revision <= upto);
+        let is_watched = |event: &&Event| {
             let filtered = if event.place.tombstone { self.spec.no_delete } else { self.spec.no_put };
             !filtered && self.spec.interval.contains(&event.key)
         };
-        changes.flat_map(|it| it.events.iter()).filter(wanted).map(|event| event.place).collect()
+        changes.flat_map(|change| change.events.iter()).filter(is_watched).map(|event| event.place).collect()
     }
 
     fn told_up_to(&mut self, history: &[Arc<Change>], upto: Revision) {
         assert!(self.partial.is_empty());
-        assert_eq!(self.wanted(history, upto), [], "was not told although it is said to be up to {upto}");
+        assert_eq!(self.wanted(history, upto), [], "progress was reported at {upto} before all events");
         self.next = self.next.max(upto.next());
     }
 }
@@ -397,14 +414,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
 
     #[test]
-    fn each_watcher_is_told_exactly_what_it_asked_for(
+    fn watchers_receive_exactly_the_expected_events(
         limits in limits(),
         steps in prop::collection::vec(step(), 1..200),
     ) {
-        let mut world = World::new(limits);
+        let mut harness = World::new(limits);
         for step in steps {
-            world.step(step);
+            harness.step(step);
         }
-        world.settle();
+        harness.settle();
     }
 }

@@ -24,18 +24,20 @@ fn writes(branch: &[RequestOp]) -> Result<Writes, Refusal> {
             deletes.push((delete.key.clone(), delete.range_end.clone()));
         }
     }
+
     for request in requests() {
         let Request::RequestTxn(nested) = request else { continue };
-        let then = writes(&nested.success)?;
-        let otherwise = writes(&nested.failure)?;
-        let alternatives = [&then.0[..], &otherwise.0[..]].concat();
+        let success = writes(&nested.success)?;
+        let failure = writes(&nested.failure)?;
+        let alternatives = [&success.0[..], &failure.0[..]].concat();
         if alternatives.iter().any(|key| puts.contains(key) || covered(&deletes, key)) {
             return Err(Refusal::DuplicateKey);
         }
         puts.extend(alternatives);
-        deletes.extend(then.1);
-        deletes.extend(otherwise.1);
+        deletes.extend(success.1);
+        deletes.extend(failure.1);
     }
+
     for request in requests() {
         let Request::RequestPut(put) = request else { continue };
         if puts.contains(&put.key) || covered(&deletes, &put.key) {
@@ -48,8 +50,8 @@ fn writes(branch: &[RequestOp]) -> Result<Writes, Refusal> {
 
 proptest! {
     #[test]
-    fn the_quick_check_for_duplicates_decides_as_the_plain_one(txn in commands::writing_txns()) {
-        let plain = writes(&txn.success).and_then(|_| writes(&txn.failure)).map(|_| ());
-        prop_assert_eq!(check::txn(&txn, 128), plain);
+    fn duplicate_key_check_matches_pairwise_check(txn in commands::writing_txns()) {
+        let expected = writes(&txn.success).and_then(|_| writes(&txn.failure)).map(|_| ());
+        prop_assert_eq!(check::txn(&txn, 128), expected);
     }
 }

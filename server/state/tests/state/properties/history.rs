@@ -35,8 +35,9 @@ impl Both {
         let command = &self.aimed(command);
         let checkpointed = self.expect_checkpoints(command);
         let expected = self.expect(command);
-        let at = Position { term: TERM, index: self.index };
-        let applied = self.machine.apply(at, command, &self.memory).unwrap();
+
+        let position = Position { term: TERM, index: self.index };
+        let applied = self.machine.apply(position, command, &self.memory).unwrap();
         prop_assert_eq!(&applied.answer, &expected);
         prop_assert_eq!(applied.revision.0, self.naive.revision());
         self.check_events(&applied)?;
@@ -46,23 +47,29 @@ impl Both {
         if expected.is_err() {
             prop_assert!(applied.effects.is_empty() && applied.writes.is_empty());
         }
+
         self.memory.take(applied.writes);
         self.check_leases()
     }
 
     /// Gives every other expiry and checkpoint the current epoch of its lease.
     fn aimed(&self, command: &Command) -> Command {
-        let aim = |id: i64, epoch: &mut u64| {
+        let set_epoch = |id: i64, epoch: &mut u64| {
             let lease = self.machine.leases().get(LeaseId(id)).filter(|_| epoch.is_multiple_of(2));
             *epoch = lease.map_or(*epoch, |lease| lease.epoch);
         };
+
         let mut command = command.clone();
         match &mut command.operation {
             Some(Operation::LeaseExpire(expire)) => {
-                expire.leases.iter_mut().for_each(|lease| aim(lease.id, &mut lease.epoch));
+                for lease in &mut expire.leases {
+                    set_epoch(lease.id, &mut lease.epoch);
+                }
             }
             Some(Operation::LeaseCheckpoint(checkpoint)) => {
-                checkpoint.leases.iter_mut().for_each(|lease| aim(lease.id, &mut lease.epoch));
+                for lease in &mut checkpoint.leases {
+                    set_epoch(lease.id, &mut lease.epoch);
+                }
             }
             _ => {}
         }
@@ -73,42 +80,44 @@ impl Both {
     /// current epoch. The lease's new epoch is the index of this entry.
     fn expect_checkpoints(&self, command: &Command) -> Option<Vec<Effect>> {
         let Some(Operation::LeaseCheckpoint(checkpoint)) = &command.operation else { return None };
-        let mut noted = Vec::new();
-        let heard = checkpoint.term == TERM && self.naive.holds(&command.guards);
-        for lease in checkpoint.leases.iter().filter(|_| heard) {
+        let mut accepted = Vec::new();
+        let is_valid = checkpoint.term == TERM && self.naive.holds(&command.guards);
+        for lease in checkpoint.leases.iter().filter(|_| is_valid) {
             let id = LeaseId(lease.id);
-            let known = self.machine.leases().get(id).is_some_and(|it| it.epoch == lease.epoch);
-            let again = noted.iter().any(|(noted, _)| *noted == id);
-            if known && !again {
-                noted.push((id, lease.remaining_ttl));
+            let known = self.machine.leases().get(id).is_some_and(|stored| stored.epoch == lease.epoch);
+            let duplicate = accepted.iter().any(|(accepted, _)| *accepted == id);
+            if known && !duplicate {
+                accepted.push((id, lease.remaining_ttl));
             }
         }
+
         let epoch = self.index;
         let effect = |(id, remaining_s)| Effect::LeaseCheckpointed { id, remaining_s, epoch };
-        Some(noted.into_iter().map(effect).collect())
+        Some(accepted.into_iter().map(effect).collect())
     }
 
     /// Applies the command to the naive store and returns the expected response.
     fn expect(&mut self, command: &Command) -> Result<Response, Refusal> {
-        let naive = &mut self.naive;
-        if !naive.holds(&command.guards) {
+        let model = &mut self.naive;
+        if !model.holds(&command.guards) {
             return Err(Refusal::GuardFailed);
         }
+
         match command.operation.as_ref().unwrap() {
-            Operation::Put(put) => naive.put(put).map(Response::Put),
-            Operation::DeleteRange(delete) => Ok(Response::DeleteRange(naive.delete(delete))),
-            Operation::Txn(txn) => naive.txn(txn).map(Response::Txn),
+            Operation::Put(put) => model.put(put).map(Response::Put),
+            Operation::DeleteRange(delete) => Ok(Response::DeleteRange(model.delete(delete))),
+            Operation::Txn(txn) => model.txn(txn).map(Response::Txn),
             Operation::Compact(compact) => {
-                naive.compact(compact.revision).map(|()| Response::Compacted { physical: compact.physical })
+                model.compact(compact.revision).map(|()| Response::Compacted { physical: compact.physical })
             }
             Operation::LeaseGrant(grant) if grant.id == 0 => Err(Refusal::LeaseNotFound),
-            Operation::LeaseGrant(grant) if !naive.leases.insert(grant.id) => Err(Refusal::LeaseExists),
+            Operation::LeaseGrant(grant) if !model.leases.insert(grant.id) => Err(Refusal::LeaseExists),
             Operation::LeaseGrant(grant) => Ok(Response::LeaseGranted { id: grant.id, ttl_s: grant.ttl }),
-            Operation::LeaseRevoke(revoke) if !naive.leases.contains(&revoke.id) => {
+            Operation::LeaseRevoke(revoke) if !model.leases.contains(&revoke.id) => {
                 Err(Refusal::LeaseNotFound)
             }
             Operation::LeaseRevoke(revoke) => {
-                naive.end_leases(&[revoke.id]);
+                model.end_leases(&[revoke.id]);
                 Ok(Response::LeaseRevoked)
             }
             Operation::LeaseExpire(expire) => {
@@ -120,7 +129,7 @@ impl Both {
                         ended.push(lease.id);
                     }
                 }
-                naive.end_leases(&ended);
+                model.end_leases(&ended);
                 Ok(Response::LeasesExpired { removed: ended.len() })
             }
             Operation::LeaseCheckpoint(_) => Ok(Response::LeasesCheckpointed),
@@ -140,11 +149,12 @@ impl Both {
         let changes: Vec<_> = applied
             .effects
             .iter()
-            .filter_map(|effect| if let Effect::Changed(it) = effect { Some(it) } else { None })
+            .filter_map(|effect| if let Effect::Changed(change) = effect { Some(change) } else { None })
             .collect();
         let Some(change) = changes.first() else { return Ok(()) };
         prop_assert_eq!(changes.len(), 1);
         prop_assert_eq!(change.revision, applied.revision);
+
         let before = self.naive.keys_at(applied.revision.0 - 1);
         let mut keys: Keys = before.clone();
         for event in &change.events {
@@ -152,17 +162,19 @@ impl Both {
             let previous = match &event.previous {
                 Previous::Nothing => None,
                 Previous::Record(record) => Some(record.clone()),
-                Previous::At(place) => Some(self.memory.record(*place).unwrap().unwrap()),
+                Previous::At(record_id) => Some(self.memory.record(*record_id).unwrap().unwrap()),
             };
             let previous: Option<KeyValue> = previous.map(|record| prost::Message::decode(record).unwrap());
-            let begins = !event.place.tombstone && event.key_value().version == 1;
-            prop_assert_eq!(previous.as_ref(), before.get(&key).filter(|_| !begins));
+            let is_create = !event.place.tombstone && event.key_value().version == 1;
+            prop_assert_eq!(previous.as_ref(), before.get(&key).filter(|_| !is_create));
+
             if event.place.tombstone {
                 prop_assert!(keys.remove(&key).is_some());
             } else {
                 keys.insert(key, event.key_value());
             }
         }
+
         prop_assert_eq!(&keys, self.naive.now());
         Ok(())
     }
@@ -170,10 +182,11 @@ impl Both {
     fn check_leases(&self) -> Result<(), TestCaseError> {
         let ids: Vec<i64> = self.machine.leases().iter().map(|(id, _)| id.0).collect();
         prop_assert_eq!(ids, self.naive.leases.iter().copied().collect::<Vec<_>>());
+
         for (id, lease) in self.machine.leases().iter() {
-            let held = self.naive.now().values().filter(|kv| kv.lease == id.0);
-            let held: Vec<&[u8]> = held.map(|kv| &kv.key[..]).collect();
-            prop_assert_eq!(lease.keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), held);
+            let attached = self.naive.now().values().filter(|kv| kv.lease == id.0);
+            let attached: Vec<&[u8]> = attached.map(|kv| &kv.key[..]).collect();
+            prop_assert_eq!(lease.keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), attached);
         }
         Ok(())
     }
@@ -192,6 +205,7 @@ impl Both {
             let expected: Vec<KeyValue> = self.naive.keys_at(revision).values().cloned().collect();
             prop_assert_eq!(read.kvs, expected, "at revision {}", revision);
         }
+
         prop_assert_eq!(self.machine.index().live_keys(), self.naive.now().len());
         prop_assert!(!self.machine.alarms().is_raised(AlarmType::Nospace));
         Ok(())
@@ -207,24 +221,25 @@ fn commands() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn the_store_answers_as_the_naive_one(
+    fn store_matches_model(
         steps in prop::collection::vec((commands(), prop::option::weighted(0.3, 1..4usize)), 1..60),
         ranges in prop::collection::vec(commands::ranges(), 0..20),
     ) {
-        let mut both = Both::new();
+        let mut harness = Both::new();
         let mut after = None;
         for (command, sweep) in &steps {
-            both.apply(command)?;
+            harness.apply(command)?;
             if let Some(keys) = sweep {
-                let (writes, next) = both.machine.sweep(after.as_ref(), *keys);
-                both.memory.take(writes);
+                let (writes, next) = harness.machine.sweep(after.as_ref(), *keys);
+                harness.memory.take(writes);
                 after = next;
             }
         }
-        both.check_history()?;
+
+        harness.check_history()?;
         for range in &ranges {
-            let read = both.machine.range(range, &both.memory).unwrap();
-            prop_assert_eq!(read, both.naive.range(range), "{:?}", range);
+            let read = harness.machine.range(range, &harness.memory).unwrap();
+            prop_assert_eq!(read, harness.naive.range(range), "{:?}", range);
         }
     }
 }

@@ -16,12 +16,14 @@ use super::steps;
 
 /// Applies a command and everything that follows from it. The test fails by a panic.
 fn survive(solo: &mut Solo, command: &Command) {
-    // Only a leader of a later version proposes a level that this one does not know, and this one must stop then.
+    // Only a leader of a later version proposes an unknown level, and this version must then stop.
     if matches!(&command.operation, Some(Operation::LevelRaise(raise)) if raise.level > level::LATEST) {
         return;
     }
+
     solo.apply(command);
     solo.advance(1_000);
+
     let stored = solo.memory().load(usize::MAX).unwrap();
     let mut swept = stored.clone();
     swept.sweep(None, usize::MAX);
@@ -42,6 +44,7 @@ fn ask(solo: &Solo, command: &Command) {
         let in_steps = steps::read_txn(request, solo.machine(), solo.memory());
         assert_eq!(at_once, in_steps);
     }
+
     for op in request.success.iter().chain(&request.failure) {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
         let _ = check::range(range);
@@ -72,7 +75,7 @@ fn server(record_bytes_max: usize) -> Solo {
 
 proptest! {
     #[test]
-    fn no_command_harms(commands in prop::collection::vec(commands::hostile(), 1..40), budget in 0..400usize) {
+    fn malformed_commands_do_not_panic(commands in prop::collection::vec(commands::hostile(), 1..40), budget in 0..400usize) {
         let mut solo = server(budget);
         let stream = watch_everything(&mut solo);
         for command in &commands {
@@ -80,12 +83,13 @@ proptest! {
             survive(&mut solo, command);
             solo.pull(stream);
         }
+
         let swept = solo.sweep(None, usize::MAX);
         prop_assert!(swept.is_none());
     }
 
     #[test]
-    fn no_bytes_harm(entries in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 1..20)) {
+    fn random_bytes_do_not_panic(entries in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 1..20)) {
         let mut solo = server(0);
         for bytes in &entries {
             if let Ok(command) = Command::decode(&bytes[..]) {
@@ -96,15 +100,15 @@ proptest! {
 
     /// Commands with a changed byte can be decoded more often than random bytes.
     #[test]
-    fn no_damaged_command_harms(
+    fn corrupted_commands_do_not_panic(
         commands in prop::collection::vec((commands::hostile(), any::<prop::sample::Index>(), any::<u8>()), 1..40),
     ) {
         let mut solo = server(100);
-        for (command, place, byte) in &commands {
+        for (command, offset, byte) in &commands {
             let mut bytes = command.encode_to_vec();
             if !bytes.is_empty() {
-                let place = place.index(bytes.len());
-                bytes[place] = *byte;
+                let offset = offset.index(bytes.len());
+                bytes[offset] = *byte;
             }
             if let Ok(command) = Command::decode(&bytes[..]) {
                 survive(&mut solo, &command);
@@ -115,12 +119,13 @@ proptest! {
 
 /// Every transaction that passes the check must be decodable as part of a log entry.
 #[test]
-fn the_deepest_txn_that_is_let_through_can_be_read_from_the_log() {
+fn deepest_accepted_txn_can_be_decoded() {
     let mut txn = TxnRequest::default();
     while check::txn(&txn, 128).is_ok() {
         let command = Command { operation: Some(Operation::Txn(txn.clone())), ..Default::default() };
         Command::decode(&command.encode_to_vec()[..]).unwrap();
         survive(&mut server(0), &command);
+
         txn = TxnRequest {
             success: vec![RequestOp { request: Some(Request::RequestTxn(txn)) }],
             ..TxnRequest::default()
@@ -131,7 +136,7 @@ fn the_deepest_txn_that_is_let_through_can_be_read_from_the_log() {
 /// A request with 100,000 puts and as many deletions is checked quickly. Comparing each pair would
 /// take minutes.
 #[test]
-fn a_broad_txn_is_checked_in_reasonable_time() {
+fn wide_txn_is_checked_in_subquadratic_time() {
     let key = |n: u32| bytes::Bytes::from(n.to_be_bytes().to_vec());
     let leaves = |txns: u32, operation: &dyn Fn(u32) -> Request| {
         let nested = (0..txns).map(|txn| {
@@ -142,6 +147,7 @@ fn a_broad_txn_is_checked_in_reasonable_time() {
         let txn = TxnRequest { success: nested.collect(), ..Default::default() };
         RequestOp { request: Some(Request::RequestTxn(txn)) }
     };
+
     let delete = |n: u32| {
         Request::RequestDeleteRange(tenure_proto::etcdserverpb::DeleteRangeRequest {
             key: key(2 * n),
@@ -155,6 +161,7 @@ fn a_broad_txn_is_checked_in_reasonable_time() {
             ..Default::default()
         })
     };
+
     // This transaction exceeds the limit on operations, which is therefore disabled here.
     let txn = TxnRequest { success: vec![leaves(1_000, &delete), leaves(1_000, &put)], ..Default::default() };
     assert_eq!(check::txn(&txn, usize::MAX), Ok(()));

@@ -51,45 +51,48 @@ impl Naive {
     }
 
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
-        let at = if request.revision <= 0 { self.revision() } else { request.revision };
-        if at > self.revision() {
+        let revision = if request.revision <= 0 { self.revision() } else { request.revision };
+        if revision > self.revision() {
             return Err(Refusal::FutureRevision);
         }
-        if at < self.compacted {
+        if revision < self.compacted {
             return Err(Refusal::Compacted);
         }
-        Ok(select(request, self.keys_at(at)))
+
+        Ok(select(request, self.keys_at(revision)))
     }
 
     pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Refusal> {
         self.lease_is_there(request)?;
         self.kept_is_there(request)?;
-        Ok(self.work(|work| work.put(request)))
+        Ok(self.work(|transaction| transaction.put(request)))
     }
 
     pub fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
-        self.work(|work| work.delete(request))
+        self.work(|transaction| transaction.delete(request))
     }
 
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Refusal> {
-        let chosen = self.chosen(request);
-        for operation in &chosen {
+        let operations = self.chosen(request);
+        for operation in &operations {
             if let Request::RequestPut(put) = operation {
                 self.kept_is_there(put)?;
                 self.lease_is_there(put)?;
             }
         }
-        for operation in &chosen {
+
+        for operation in &operations {
             if let Request::RequestRange(RangeRequest { revision, .. }) = operation {
                 match *revision {
                     0 => {}
-                    asked if asked > self.revision() => return Err(Refusal::FutureRevision),
-                    asked if asked < self.compacted => return Err(Refusal::Compacted),
+                    requested if requested > self.revision() => return Err(Refusal::FutureRevision),
+                    requested if requested < self.compacted => return Err(Refusal::Compacted),
                     _ => {}
                 }
             }
         }
-        Ok(self.work(|work| work.txn(request)))
+
+        Ok(self.work(|transaction| transaction.txn(request)))
     }
 
     pub fn compact(&mut self, revision: i64) -> Result<(), Refusal> {
@@ -99,6 +102,7 @@ impl Naive {
         if revision > self.revision() {
             return Err(Refusal::FutureRevision);
         }
+
         self.compacted = revision;
         Ok(())
     }
@@ -106,11 +110,11 @@ impl Naive {
     /// Ends these leases in this order.
     pub fn end_leases(&mut self, ids: &[i64]) {
         self.leases.retain(|id| !ids.contains(id));
-        self.work(|work| {
+        self.work(|transaction| {
             for id in ids {
-                let before = work.keys.len();
-                work.keys.retain(|_, kv| kv.lease != *id);
-                work.changed |= before != work.keys.len();
+                let before = transaction.keys.len();
+                transaction.keys.retain(|_, kv| kv.lease != *id);
+                transaction.changed |= before != transaction.keys.len();
             }
         });
     }
@@ -119,14 +123,14 @@ impl Naive {
         compares.iter().all(|compare| self.compare_holds(compare))
     }
 
-    fn work<T>(&mut self, work: impl FnOnce(&mut Work<'_>) -> T) -> T {
-        let mut under_way = Work { naive: self, keys: self.now().clone(), changed: false };
-        let answer = work(&mut under_way);
-        let Work { keys, changed, .. } = under_way;
+    fn work<T>(&mut self, apply: impl FnOnce(&mut Work<'_>) -> T) -> T {
+        let mut transaction = Work { naive: self, keys: self.now().clone(), changed: false };
+        let response = apply(&mut transaction);
+        let Work { keys, changed, .. } = transaction;
         if changed {
             self.history.push(keys);
         }
-        answer
+        response
     }
 
     fn lease_is_there(&self, put: &PutRequest) -> Result<(), Refusal> {
@@ -142,14 +146,14 @@ impl Naive {
     /// Returns the operations that will run, including those of nested transactions.
     fn chosen<'a>(&self, txn: &'a TxnRequest) -> Vec<&'a Request> {
         let branch = if self.holds(&txn.compare) { &txn.success } else { &txn.failure };
-        let mut chosen = Vec::new();
+        let mut operations = Vec::new();
         for op in branch {
             match op.request.as_ref().unwrap() {
-                Request::RequestTxn(nested) => chosen.extend(self.chosen(nested)),
-                operation => chosen.push(operation),
+                Request::RequestTxn(nested) => operations.extend(self.chosen(nested)),
+                operation => operations.push(operation),
             }
         }
-        chosen
+        operations
     }
 
     fn compare_holds(&self, compare: &Compare) -> bool {
@@ -177,6 +181,7 @@ impl Work<'_> {
             create_revision: self.naive.revision() + 1,
             ..Default::default()
         });
+
         if !(put.ignore_value && before.is_some()) {
             kv.value = put.value.clone();
         }
@@ -185,25 +190,28 @@ impl Work<'_> {
         }
         kv.version += 1;
         kv.mod_revision = self.naive.revision() + 1;
+
         self.keys.insert(put.key.clone(), kv);
         self.changed = true;
         PutResponse { header: self.header(), prev_kv: before.filter(|_| put.prev_kv) }
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let gone = in_range(&self.keys, &delete.key, &delete.range_end);
-        for kv in &gone {
+        let removed = in_range(&self.keys, &delete.key, &delete.range_end);
+        for kv in &removed {
             self.keys.remove(&kv.key);
             self.changed = true;
         }
-        let deleted = gone.len() as i64;
-        let prev_kvs = if delete.prev_kv { gone } else { Vec::new() };
+
+        let deleted = removed.len() as i64;
+        let prev_kvs = if delete.prev_kv { removed } else { Vec::new() };
         DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> TxnResponse {
         let succeeded = self.naive.holds(&txn.compare);
         let branch = if succeeded { &txn.success } else { &txn.failure };
+
         let mut responses = Vec::new();
         for op in branch {
             let response = match op.request.as_ref().unwrap() {
@@ -227,36 +235,32 @@ impl Work<'_> {
 }
 
 fn in_range(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
-    let inside = |it: &Bytes| match &end[..] {
-        [] => it == key,
-        [0] => it >= key,
-        _ => it >= key && it < end,
+    let inside = |candidate: &Bytes| match &end[..] {
+        [] => candidate == key,
+        [0] => candidate >= key,
+        _ => candidate >= key && candidate < end,
     };
     keys.values().filter(|kv| inside(&kv.key)).cloned().collect()
 }
 
 fn compare_one(compare: &Compare, kv: &KeyValue) -> bool {
     use std::cmp::Ordering::{Equal, Greater, Less};
-    let number = |wanted: Option<i64>, is: i64| is.cmp(&wanted.unwrap_or(0));
+
+    // A missing or mismatched operand counts as zero or empty, as in etcd.
     let ordering = match (compare.target, &compare.target_union) {
-        (0, union) => {
-            number(if let Some(TargetUnion::Version(it)) = union { Some(*it) } else { None }, kv.version)
-        }
-        (1, union) => number(
-            if let Some(TargetUnion::CreateRevision(it)) = union { Some(*it) } else { None },
-            kv.create_revision,
-        ),
-        (2, union) => number(
-            if let Some(TargetUnion::ModRevision(it)) = union { Some(*it) } else { None },
-            kv.mod_revision,
-        ),
-        (3, Some(TargetUnion::Value(it))) => kv.value.cmp(it),
+        (0, Some(TargetUnion::Version(version))) => kv.version.cmp(version),
+        (0, _) => kv.version.cmp(&0),
+        (1, Some(TargetUnion::CreateRevision(revision))) => kv.create_revision.cmp(revision),
+        (1, _) => kv.create_revision.cmp(&0),
+        (2, Some(TargetUnion::ModRevision(revision))) => kv.mod_revision.cmp(revision),
+        (2, _) => kv.mod_revision.cmp(&0),
+        (3, Some(TargetUnion::Value(value))) => kv.value.cmp(value),
         (3, _) => kv.value.cmp(&Bytes::new()),
-        (4, union) => {
-            number(if let Some(TargetUnion::Lease(it)) = union { Some(*it) } else { None }, kv.lease)
-        }
+        (4, Some(TargetUnion::Lease(lease))) => kv.lease.cmp(lease),
+        (4, _) => kv.lease.cmp(&0),
         _ => Equal,
     };
+
     match compare.result {
         0 => ordering == Equal,
         1 => ordering == Greater,
@@ -272,6 +276,7 @@ fn select(request: &RangeRequest, keys: &Keys) -> RangeResponse {
     if request.count_only {
         return RangeResponse { count, ..Default::default() };
     }
+
     let bounds = [
         (request.min_mod_revision, request.max_mod_revision, (|kv| kv.mod_revision) as fn(&KeyValue) -> i64),
         (request.min_create_revision, request.max_create_revision, |kv| kv.create_revision),
@@ -284,6 +289,7 @@ fn select(request: &RangeRequest, keys: &Keys) -> RangeResponse {
     for (min, max, field) in bounds {
         found.retain(|kv| (min == 0 || field(kv) >= min) && (max == 0 || field(kv) <= max));
     }
+
     let field: fn(&KeyValue) -> (i64, Bytes) = match request.sort_target {
         1 => |kv| (kv.version, Bytes::new()),
         2 => |kv| (kv.create_revision, Bytes::new()),
@@ -296,12 +302,15 @@ fn select(request: &RangeRequest, keys: &Keys) -> RangeResponse {
     } else {
         found.sort_by_key(field);
     }
+
     let more = request.limit > 0 && found.len() as i64 > request.limit;
     if more {
         found.truncate(request.limit as usize);
     }
     if request.keys_only {
-        found.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        for kv in &mut found {
+            kv.value = Bytes::new();
+        }
     }
     RangeResponse { header: None, kvs: found, more, count }
 }

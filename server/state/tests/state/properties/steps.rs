@@ -53,7 +53,9 @@ impl Replica {
     fn with_keys(count: usize) -> Replica {
         let mut replica = Replica { machine: Machine::new(0), memory: Memory::default() };
         replica.apply(Operation::LeaseGrant(LeaseGrant { id: 1, ttl: 60 }));
-        (0..count).for_each(|number| replica.put(key(number * 7_919 % count)));
+        for number in 0..count {
+            replica.put(key(number * 7_919 % count));
+        }
         replica
     }
 
@@ -74,12 +76,12 @@ impl Replica {
 
     /// Applies a command in steps and compares that with applying it at once. Returns the number of
     /// steps.
-    fn apply_in_steps(&mut self, at: Position, command: &Command, step: Effort) -> usize {
-        let mut twin = self.machine.clone();
-        let expected = twin.apply(at, command, &self.memory).unwrap();
+    fn apply_in_steps(&mut self, position: Position, command: &Command, step: Effort) -> usize {
+        let mut reference = self.machine.clone();
+        let expected = reference.apply(position, command, &self.memory).unwrap();
         let before = self.range(&everything()).0;
 
-        let mut execution = Execution::new(at, command.clone());
+        let mut execution = Execution::new(position, command.clone());
         let mut steps = 1;
         while !execution.step(&mut self.machine, &self.memory, &mut { step }).unwrap() {
             assert_eq!(self.range(&everything()).0, before);
@@ -97,7 +99,7 @@ impl Replica {
         }
 
         assert_eq!(applied, expected);
-        assert_eq!(self.machine, twin);
+        assert_eq!(self.machine, reference);
         steps
     }
 }
@@ -124,7 +126,7 @@ fn delete(from: usize, to: usize) -> Operation {
 
 proptest! {
     #[test]
-    fn results_do_not_depend_on_where_steps_end(
+    fn results_do_not_depend_on_step_size(
         entries in prop::collection::vec(
             (prop_oneof![4 => commands::well_formed().boxed(), 1 => commands::hostile().boxed()], 1..100usize),
             1..40),
@@ -154,7 +156,9 @@ fn page_through(count: usize, order: SortOrder) -> usize {
     let mut total = 0;
 
     for remaining in (1..=count).rev().step_by(500) {
-        (0..20).for_each(|other| replica.put(key((remaining + other) * 7_919 % count) + "-new"));
+        for other in 0..20 {
+            replica.put(key((remaining + other) * 7_919 % count) + "-new");
+        }
         let (page, effort) = replica.range(&request);
         assert_eq!((page.count, page.more), (remaining as i64, remaining > 500));
         total += effort;
@@ -185,7 +189,9 @@ fn counts_stay_exact_through_deletions_and_sweeps() {
         let earlier = replica.machine.revision().0;
         let from = round * 1_777 % 6_000;
         replica.apply(delete(from, from + 1_300));
-        (0..300).for_each(|number| replica.put(key((round + number * 37) % 6_000)));
+        for number in 0..300 {
+            replica.put(key((round + number * 37) % 6_000));
+        }
         replica.apply(Operation::Compact(CompactionRequest { revision: earlier, physical: false }));
         replica.memory.take(replica.machine.sweep(None, usize::MAX).0);
 
@@ -200,10 +206,12 @@ fn counts_stay_exact_through_deletions_and_sweeps() {
 }
 
 #[test]
-fn sorted_limit_returns_the_start_of_the_whole_order() {
+fn sorted_limit_returns_prefix_of_full_result() {
     let mut replica = Replica::with_keys(3_000);
     let earlier = replica.machine.revision().0;
-    (0..1_500).for_each(|number| replica.put(key(number * 2)));
+    for number in 0..1_500 {
+        replica.put(key(number * 2));
+    }
 
     for target in
         [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value]
@@ -230,7 +238,9 @@ fn sorted_limit_returns_the_start_of_the_whole_order() {
 #[test]
 fn long_history_of_one_key_is_swept_in_steps() {
     let mut replica = Replica::with_keys(0);
-    (0..1_000).for_each(|_| replica.put(key(0)));
+    for _ in 0..1_000 {
+        replica.put(key(0));
+    }
     replica.apply(Operation::Compact(CompactionRequest { revision: 1_001, physical: false }));
 
     let mut from = None;

@@ -39,13 +39,13 @@ impl Replica {
         Replica { machine, memory, record_bytes_max }
     }
 
-    fn apply(&mut self, at: Position, command: &Command) -> Applied {
-        let mut applied = self.machine.apply(at, command, &self.memory).unwrap();
+    fn apply(&mut self, position: Position, command: &Command) -> Applied {
+        let mut applied = self.machine.apply(position, command, &self.memory).unwrap();
         for effect in &mut applied.effects {
             self.look_up(effect);
         }
         self.memory.take(applied.writes.iter().cloned());
-        self.memory.set_applied(at, self.machine.revision(), self.machine.compacted());
+        self.memory.set_applied(position, self.machine.revision(), self.machine.compacted());
         applied
     }
 
@@ -55,17 +55,18 @@ impl Replica {
         let Effect::Changed(change) = effect else { return };
         let event = |event: &Event| {
             let previous = match &event.previous {
-                Previous::At(place) => Previous::Record(self.memory.record(*place).unwrap().unwrap()),
-                at_hand => at_hand.clone(),
+                Previous::At(record_id) => Previous::Record(self.memory.record(*record_id).unwrap().unwrap()),
+                loaded => loaded.clone(),
             };
             Event { previous, ..event.clone() }
         };
+
         let events = change.events.iter().map(event).collect();
         *change = Change { revision: change.revision, events }.into();
     }
 
-    fn chore(&mut self, chore: &Chore) {
-        match chore {
+    fn chore(&mut self, task: &Chore) {
+        match task {
             Chore::Nothing => {}
             Chore::Sweep { keys } => {
                 self.memory.take(self.machine.sweep(None, *keys).0);
@@ -89,7 +90,7 @@ impl Replica {
 
 proptest! {
     #[test]
-    fn twins_stay_twins(
+    fn replicas_agree_despite_caches_sweeps_and_restarts(
         entries in prop::collection::vec(
             (prop_oneof![4 => commands::well_formed().boxed(), 1 => commands::hostile().boxed()],
              prop::bool::weighted(0.1), chore(), chore()),
@@ -99,15 +100,15 @@ proptest! {
         let mut all_in_memory = Replica::new(usize::MAX);
         let mut nothing_in_memory = Replica::new(0);
         let mut some_in_memory = Replica::new(budget);
-        let mut at = Position { term: 1, index: 0 };
+        let mut position = Position { term: 1, index: 0 };
 
-        for (command, new_term, one, other) in &entries {
-            at = Position { term: at.term + u64::from(*new_term), index: at.index + 1 };
-            let applied = all_in_memory.apply(at, command);
-            prop_assert_eq!(&applied, &nothing_in_memory.apply(at, command));
-            prop_assert_eq!(&applied, &some_in_memory.apply(at, command));
-            nothing_in_memory.chore(one);
-            some_in_memory.chore(other);
+        for (command, new_term, first_task, second_task) in &entries {
+            position = Position { term: position.term + u64::from(*new_term), index: position.index + 1 };
+            let applied = all_in_memory.apply(position, command);
+            prop_assert_eq!(&applied, &nothing_in_memory.apply(position, command));
+            prop_assert_eq!(&applied, &some_in_memory.apply(position, command));
+            nothing_in_memory.chore(first_task);
+            some_in_memory.chore(second_task);
         }
 
         for replica in [&mut all_in_memory, &mut nothing_in_memory, &mut some_in_memory] {
@@ -121,25 +122,27 @@ proptest! {
     /// A record that the machine no longer refers to has been dropped by a sweep, or will be
     /// dropped by the next one.
     #[test]
-    fn what_is_kept_is_what_the_sweep_leaves(entries in prop::collection::vec(commands::well_formed(), 1..60)) {
+    fn sweep_keeps_exactly_the_referenced_records(entries in prop::collection::vec(commands::well_formed(), 1..60)) {
         let mut replica = Replica::new(0);
         for (index, command) in (1..).zip(&entries) {
             replica.apply(Position { term: 1, index }, command);
         }
+
         let kept = |replica: &Replica| {
             let decode = |record: &bytes::Bytes| -> bytes::Bytes {
                 let kv: tenure_proto::mvccpb::KeyValue = prost::Message::decode(record.clone()).unwrap();
                 kv.key
             };
-            let kept = replica.memory.records().filter(|(place, record)| {
-                replica.machine.keeps(&decode(record), *place)
+            let kept = replica.memory.records().filter(|(record_id, record)| {
+                replica.machine.keeps(&decode(record), *record_id)
             });
-            kept.map(|(place, _)| place).collect::<Vec<_>>()
+            kept.map(|(record_id, _)| record_id).collect::<Vec<_>>()
         };
+
         let expected = kept(&replica);
         replica.sweep_all();
-        let left: Vec<_> = replica.memory.records().map(|(place, _)| place).collect();
-        prop_assert_eq!(&expected, &left);
+        let remaining: Vec<_> = replica.memory.records().map(|(record_id, _)| record_id).collect();
+        prop_assert_eq!(&expected, &remaining);
         prop_assert_eq!(expected, kept(&replica));
         prop_assert!(replica.machine.revision() >= Revision::EMPTY);
     }
