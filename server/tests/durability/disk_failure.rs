@@ -56,6 +56,7 @@ async fn start(disk: &FakeDisk, dir: &Path) -> Node {
     let wal = Wal::open(Arc::new(disk.clone()), Path::new("/log"), options).unwrap();
     let store = Store::open(&dir.join("state"), StoreOptions::default()).unwrap();
     let peers = Peers::new(ClusterId(1), MEMBER, Arc::new(Tcp::default()), Duration::from_secs(1));
+
     let node = Node::start(settings(), Arc::new(SystemClock::start()), peers, wal, store).await.unwrap();
     node.ready(MEMBER).await.unwrap();
     node
@@ -100,9 +101,9 @@ async fn fails_and_recovers(break_disk: impl Fn(&FakeDisk), loss: Loss) {
     break_disk(&disk);
     let (acknowledged, error) = write_until_failure(&node).await;
     assert_eq!(error, Error::Unavailable(Unavailable::Stopped), "after {} writes", acknowledged.len());
-    assert!(!acknowledged.is_empty(), "the disk still took some writes");
-    assert!(node.consensus.failure().is_some(), "the member says why it stopped");
-    assert_eq!(put(&node, 0).await, Err(Error::Unavailable(Unavailable::Stopped)), "it takes no more");
+    assert!(!acknowledged.is_empty(), "some writes succeed before the failure");
+    assert!(node.consensus.failure().is_some(), "the member reports its failure");
+    assert_eq!(put(&node, 0).await, Err(Error::Unavailable(Unavailable::Stopped)), "later writes fail");
     node.stop().await;
 
     disk.cut_power(loss);
@@ -110,23 +111,24 @@ async fn fails_and_recovers(break_disk: impl Fn(&FakeDisk), loss: Loss) {
     for (number, revision) in acknowledged.iter().enumerate().skip(1) {
         assert_eq!(revision_of(&node, number).await, Some(*revision), "key{number}");
     }
+
     let next = put(&node, 99_999).await.unwrap();
     assert!(next > *acknowledged.last().unwrap(), "no revision is used twice");
     node.stop().await;
 }
 
 #[tokio::test]
-async fn a_failed_sync_stops_the_member_and_loses_nothing() {
+async fn failed_sync_stops_member_without_data_loss() {
     fails_and_recovers(|disk| disk.fail_sync_after(20), Loss::Everything).await;
 }
 
 #[tokio::test]
-async fn a_full_disk_stops_the_member_and_loses_nothing() {
+async fn full_disk_stops_member_without_data_loss() {
     fails_and_recovers(|disk| disk.limit_space(Some(100_000)), Loss::Everything).await;
 }
 
 #[tokio::test]
-async fn a_dying_disk_stops_the_member_and_loses_nothing() {
+async fn dead_disk_stops_member_without_data_loss() {
     fails_and_recovers(|disk| disk.die_after(50), Loss::Everything).await;
 }
 
@@ -135,11 +137,13 @@ async fn short_writes_are_completed() {
     let disk = FakeDisk::default();
     let dir = tempfile::tempdir().unwrap();
     let node = start(&disk, dir.path()).await;
+
     disk.limit_writes(Some(100));
     for number in 0..50 {
         put(&node, number).await.unwrap();
     }
     node.stop().await;
+
     disk.cut_power(Loss::Everything);
     let node = start(&disk, dir.path()).await;
     for number in 0..50 {

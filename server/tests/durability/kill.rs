@@ -3,7 +3,7 @@
 //! directory. Then the history since the last round is read back. Each revision in it must be
 //! exactly what one client requested:
 //!
-//! - Every acknowledged write is complete and at the revision that the client was told. No revision
+//! - Every acknowledged write is complete and at the revision in its response. No revision
 //!   is used twice or left out.
 //! - A write without a response is there completely or not at all.
 //! - Every read returned the true state at its revision.
@@ -35,13 +35,14 @@ const WORKERS: usize = 8;
 pub const BOUND: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_server_keeps_its_promises() {
+async fn acknowledged_writes_survive_repeated_kills() {
     let seed = tenure_harness::seed();
     let rounds = rounds();
     eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
-    let mut chance = StdRng::seed_from_u64(seed);
+
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut server = tokio::task::block_in_place(with_frequent_snapshots);
-    let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, chance.random())).collect();
+    let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, rng.random())).collect();
     let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
     let mut audit = Audit::new();
 
@@ -54,23 +55,26 @@ async fn a_killed_server_keeps_its_promises() {
             .drain(..)
             .map(|worker| tokio::spawn(worker.work(server.endpoint(), journal.clone())))
             .collect();
-        let moment = Duration::from_millis(chance.random_range(0..1500));
-        tokio::time::sleep(moment).await;
-        tokio::task::block_in_place(|| end(&mut server, &mut chance));
+
+        let delay = Duration::from_millis(rng.random_range(0..1500));
+        tokio::time::sleep(delay).await;
+        tokio::task::block_in_place(|| end(&mut server, &mut rng));
         for worker in load {
-            let ended = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
-            workers.push(ended.expect("a worker found a fault; see above"));
+            let result = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
+            workers.push(result.expect("a worker found a fault; see above"));
         }
         for watcher in &mut watchers {
             watcher.lost().await;
         }
-        tokio::task::block_in_place(|| start(&mut server, &mut chance));
+
+        tokio::task::block_in_place(|| start(&mut server, &mut rng));
         for watcher in &mut watchers {
             watcher.follow(&server.endpoint()).await;
         }
-        let found = audit.run(&server.endpoint(), &journal, &mut watchers).await;
-        eprintln!("round {round}, after {moment:?}: {found}");
-        if chance.random_bool(0.3) {
+
+        let stats = audit.run(&server.endpoint(), &journal, &mut watchers).await;
+        eprintln!("round {round}, after {delay:?}: {stats}");
+        if rng.random_bool(0.3) {
             audit.compact(&server.endpoint()).await;
         }
     }
@@ -95,8 +99,8 @@ fn with_frequent_snapshots() -> Server {
 
 /// Kills the server, or in about one of ten rounds stops it with SIGTERM, which must keep the same
 /// guarantees.
-fn end(server: &mut Server, chance: &mut StdRng) {
-    if chance.random_bool(0.1) {
+fn end(server: &mut Server, rng: &mut StdRng) {
+    if rng.random_bool(0.1) {
         server.stop();
     } else {
         server.kill();
@@ -104,10 +108,10 @@ fn end(server: &mut Server, chance: &mut StdRng) {
 }
 
 /// Restarts the server. In some rounds it is first killed during recovery, possibly several times.
-fn start(server: &mut Server, chance: &mut StdRng) {
-    while chance.random_bool(0.2) {
+fn start(server: &mut Server, rng: &mut StdRng) {
+    while rng.random_bool(0.2) {
         server.begin();
-        std::thread::sleep(Duration::from_millis(chance.random_range(0..400)));
+        std::thread::sleep(Duration::from_millis(rng.random_range(0..400)));
         server.kill();
     }
     server.restart();

@@ -1,7 +1,7 @@
 //! Tests that a server keeps its guarantees when the power fails at any moment. As in the test
 //! `kill`, clients write, read, hold leases and watch. Then the process is killed, and each file
 //! loses any of its unsynced pages. The server must start on what is left, and the whole history
-//! must match what the clients were told.
+//! must match what the clients observed.
 //!
 //! `recorder.c` is loaded into the server and records every write and sync; it needs a C compiler.
 //! `files.rs` chooses from the seed what is lost.
@@ -31,8 +31,7 @@ use crate::kill::load::Worker;
 use crate::kill::watcher::Watcher;
 
 const WORKERS: usize = 6;
-/// Rounds before a new member replaces the old one. The first moments of a member deserve as much
-/// testing as its later life.
+/// Rounds before a new member replaces the old one, so that first starts are tested repeatedly.
 const ROUNDS_OF_A_MEMBER: usize = 20;
 
 /// A server under the recorder.
@@ -54,6 +53,7 @@ impl Member {
         let built =
             Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
         assert!(built.expect("this test needs a C compiler, `cc`").success(), "recorder.c does not compile");
+
         let program = home.path().join("recorded");
         let script = format!(
             "#!/bin/sh\nRECORDER_FILE='{}' LD_PRELOAD='{}' exec '{}' \"$@\"\n",
@@ -62,6 +62,7 @@ impl Member {
             Launch::program_under_test().display()
         );
         tenure_harness::write_script(&program, &script);
+
         let mut launch = Launch::alone(program, home.path());
         let flags = ["--snapshot-count=300", "--snapshot-catchup-entries=20", "--log-segment-bytes=4MiB"];
         launch.extra.extend(flags.map(str::to_owned));
@@ -70,24 +71,26 @@ impl Member {
     }
 
     /// Cuts the power. In some rounds this happens again while the server is recovering.
-    fn cut_power(&mut self, chance: &mut StdRng) {
+    fn cut_power(&mut self, rng: &mut StdRng) {
         self.server.kill();
-        self.lose(chance);
-        while chance.random_bool(0.2) {
+        self.lose(rng);
+
+        while rng.random_bool(0.2) {
             self.server.begin();
-            std::thread::sleep(Duration::from_millis(chance.random_range(0..400)));
+            std::thread::sleep(Duration::from_millis(rng.random_range(0..400)));
             self.server.kill();
-            self.lose(chance);
+            self.lose(rng);
         }
     }
 
-    fn lose(&mut self, chance: &mut StdRng) {
-        let loss = match chance.random_range(0..10) {
+    fn lose(&mut self, rng: &mut StdRng) {
+        let loss = match rng.random_range(0..10) {
             0 => Loss::Everything,
             1 => Loss::Nothing,
-            2..4 => Loss::Sectors(chance.random()),
-            _ => Loss::Pages(chance.random()),
+            2..4 => Loss::Sectors(rng.random()),
+            _ => Loss::Pages(rng.random()),
         };
+
         self.files.follow();
         self.files.cut_power(loss);
     }
@@ -96,10 +99,10 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let kept =
+            let saved_dir =
                 Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("power-cut-{}", std::process::id()));
-            self.files.put(&kept);
-            eprintln!("the data directory as the last power cut left it is in {}", kept.display());
+            self.files.put(&saved_dir);
+            eprintln!("the data directory as the last power cut left it is in {}", saved_dir.display());
         }
     }
 }
@@ -110,34 +113,38 @@ fn begin_load(workers: &mut Vec<Worker>, endpoint: &str, journal: &Arc<Journal>)
 
 async fn end_load(load: Vec<JoinHandle<Worker>>, workers: &mut Vec<Worker>) {
     for worker in load {
-        let ended = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
-        workers.push(ended.expect("a worker found a fault; see above"));
+        let result = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
+        workers.push(result.expect("a worker found a fault; see above"));
     }
 }
 
-fn new_workers(chance: &mut StdRng) -> Vec<Worker> {
-    (0..WORKERS).map(|number| Worker::new(number, chance.random())).collect()
+fn new_workers(rng: &mut StdRng) -> Vec<Worker> {
+    (0..WORKERS).map(|number| Worker::new(number, rng.random())).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn power_cuts_lose_nothing_that_was_acknowledged() {
+async fn acknowledged_writes_survive_power_cuts() {
     let seed = tenure_harness::seed();
     let rounds = rounds();
     eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
-    let mut chance = StdRng::seed_from_u64(seed);
+
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut repaired = 0;
     for first in (0..rounds).step_by(ROUNDS_OF_A_MEMBER) {
         let mut member = block_in_place(Member::new);
-        let mut workers = new_workers(&mut chance);
+        let mut workers = new_workers(&mut rng);
         let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
         let mut audit = Audit::new();
+
+        // Half of the members lose power during their first start.
         block_in_place(|| member.server.begin());
-        if chance.random_bool(0.5) {
-            std::thread::sleep(Duration::from_millis(chance.random_range(0..500)));
-            block_in_place(|| member.cut_power(&mut chance));
+        if rng.random_bool(0.5) {
+            std::thread::sleep(Duration::from_millis(rng.random_range(0..500)));
+            block_in_place(|| member.cut_power(&mut rng));
             block_in_place(|| member.server.begin());
         }
         block_in_place(|| member.server.wait_until_ready());
+
         for round in first + 1..=rounds.min(first + ROUNDS_OF_A_MEMBER) {
             let endpoint = member.server.endpoint();
             let journal = Arc::new(Journal::default());
@@ -145,19 +152,22 @@ async fn power_cuts_lose_nothing_that_was_acknowledged() {
                 watcher.follow(&endpoint).await;
             }
             let load = begin_load(&mut workers, &endpoint, &journal);
-            tokio::time::sleep(Duration::from_millis(chance.random_range(0..1000))).await;
-            block_in_place(|| member.cut_power(&mut chance));
+
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..1000))).await;
+            block_in_place(|| member.cut_power(&mut rng));
             end_load(load, &mut workers).await;
             for watcher in &mut watchers {
                 watcher.lost().await;
             }
+
             block_in_place(|| member.server.restart());
             for watcher in &mut watchers {
                 watcher.follow(&endpoint).await;
             }
-            let found = audit.run(&endpoint, &journal, &mut watchers).await;
-            eprintln!("round {round}: {found}");
-            if chance.random_bool(0.3) {
+
+            let stats = audit.run(&endpoint, &journal, &mut watchers).await;
+            eprintln!("round {round}: {stats}");
+            if rng.random_bool(0.3) {
                 audit.compact(&endpoint).await;
             }
         }
@@ -178,10 +188,10 @@ fn rounds() -> usize {
 /// not on disk, and still returns their contents. The server stops, restarts, and truncates its
 /// log. The next power cut loses those pages for good.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_is_not_believed_after_the_next_start() {
-    let mut chance = StdRng::seed_from_u64(tenure_harness::seed());
+async fn pages_of_failed_sync_are_not_trusted_after_restart() {
+    let mut rng = StdRng::seed_from_u64(tenure_harness::seed());
     let mut member = block_in_place(Member::new);
-    let mut workers = new_workers(&mut chance);
+    let mut workers = new_workers(&mut rng);
     let mut audit = Audit::new();
     let endpoint = member.server.endpoint();
     let journal = Arc::new(Journal::default());
@@ -191,9 +201,10 @@ async fn a_failed_sync_is_not_believed_after_the_next_start() {
     while journal.entries().acknowledged.len() < 200 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     std::fs::write(&member.trigger, ".jnl").unwrap();
     let code = block_in_place(|| member.server.wait_until_ended());
-    assert_ne!(code, Some(0), "a server whose store failed does not end well");
+    assert_ne!(code, Some(0), "a server whose store failed exits with an error");
     assert!(!member.trigger.exists(), "it ended for another reason");
     end_load(load, &mut workers).await;
     member.files.follow();
@@ -205,27 +216,31 @@ async fn a_failed_sync_is_not_believed_after_the_next_start() {
     while journal.entries().acknowledged.len() < before + 4000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     member.server.kill();
     end_load(load, &mut workers).await;
     member.files.follow();
     member.files.cut_power(Loss::Everything);
+
     block_in_place(|| member.server.restart());
     eprintln!("{}", audit.run(&endpoint, &journal, &mut []).await);
 }
 
 /// Checks that the recorder sees everything that the server writes. The other tests depend on it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_recorder_misses_nothing() {
-    let mut chance = StdRng::seed_from_u64(tenure_harness::seed());
+async fn recorder_captures_every_write() {
+    let mut rng = StdRng::seed_from_u64(tenure_harness::seed());
     let mut member = block_in_place(Member::new);
-    let mut workers = new_workers(&mut chance);
+    let mut workers = new_workers(&mut rng);
     let journal = Arc::new(Journal::default());
+
     for _ in 0..2 {
         block_in_place(|| member.server.restart());
         let load = begin_load(&mut workers, &member.server.endpoint(), &journal);
         tokio::time::sleep(Duration::from_secs(2)).await;
         block_in_place(|| member.server.stop());
         end_load(load, &mut workers).await;
+
         member.files.follow();
         assert_eq!(member.files.differences(), Vec::<PathBuf>::new());
     }

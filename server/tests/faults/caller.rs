@@ -9,7 +9,7 @@ use tenure_grpc::etcdserverpb::{kv_client::KvClient, lease_client::LeaseClient};
 use tenure_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare,
-    request_op::Request as Part, response_op::Response as PartAnswer,
+    request_op::Request as OpRequest, response_op::Response as OpResponse,
 };
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -43,26 +43,35 @@ impl Caller {
     /// refuses the request, or leaves the outcome unknown.
     pub async fn ask(&mut self, action: Action) -> Option<(Header, Answer)> {
         let channel = self.channel().await?;
-        let asked = self.recorder.now();
-        let told = tokio::time::timeout(ANSWER_BOUND, perform(channel, &action)).await;
-        let answered = self.recorder.now();
-        let outcome = match told {
-            Ok(Ok((header, answer))) => Outcome::Done(header, answer),
+        let invoked_at = self.recorder.now();
+        let result = tokio::time::timeout(ANSWER_BOUND, perform(channel, &action)).await;
+        let completed_at = self.recorder.now();
+
+        let outcome = match result {
+            Ok(Ok((header, response))) => Outcome::Done(header, response),
             Ok(Err(status)) if refuses(&status) => Outcome::Refused(status.message().to_owned()),
             Ok(Err(status)) => Outcome::Unknown(status.message().to_owned()),
-            Err(_) => Outcome::Unknown("no answer in time".to_owned()),
+            Err(_) => Outcome::Unknown("timed out".to_owned()),
         };
-        let told = match &outcome {
-            Outcome::Done(header, answer) => Some((*header, answer.clone())),
+        let reply = match &outcome {
+            Outcome::Done(header, response) => Some((*header, response.clone())),
             Outcome::Refused(_) => None,
             Outcome::Unknown(_) => {
                 self.lost().await;
                 None
             }
         };
+
         let Caller { number: client, member, .. } = *self;
-        self.recorder.operation(Operation { client, member, asked, answered, action, outcome });
-        told
+        self.recorder.operation(Operation {
+            client,
+            member,
+            asked: invoked_at,
+            answered: completed_at,
+            action,
+            outcome,
+        });
+        reply
     }
 
     async fn channel(&mut self) -> Option<Channel> {
@@ -86,7 +95,7 @@ impl Caller {
 }
 
 pub async fn connect(endpoint: &str) -> Option<Channel> {
-    let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("our own endpoint");
+    let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("the endpoint is a valid URL");
     endpoint.connect_timeout(CONNECT_BOUND).tcp_nodelay(true).connect().await.ok()
 }
 
@@ -114,17 +123,17 @@ async fn perform(channel: Channel, action: &Action) -> Result<(Header, Answer), 
 async fn of_keys(mut kv: KvClient<Channel>, action: &Action) -> Result<(Header, Answer), Status> {
     Ok(match action {
         Action::Put { key, value, lease } => {
-            let answer = kv.put(put(key, value, *lease)).await?.into_inner();
-            (answer.header.into(), Answer::Put)
+            let response = kv.put(put(key, value, *lease)).await?.into_inner();
+            (response.header.into(), Answer::Put)
         }
         Action::Delete { key } => {
             let request = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-            let answer = kv.delete_range(request).await?.into_inner();
-            (answer.header.into(), Answer::Deleted(answer.deleted == 1))
+            let response = kv.delete_range(request).await?.into_inner();
+            (response.header.into(), Answer::Deleted(response.deleted == 1))
         }
         Action::Get { key, serializable } => {
-            let answer = kv.range(get(key, *serializable)).await?.into_inner();
-            (answer.header.into(), Answer::Got(answer.kvs.into_iter().next()))
+            let response = kv.range(get(key, *serializable)).await?.into_inner();
+            (response.header.into(), Answer::Got(response.kvs.into_iter().next()))
         }
         Action::Swap { key, unchanged_since, value, .. } => {
             let unchanged = Compare {
@@ -136,19 +145,20 @@ async fn of_keys(mut kv: KvClient<Channel>, action: &Action) -> Result<(Header, 
             };
             let request = TxnRequest {
                 compare: vec![unchanged],
-                success: vec![RequestOp { request: Some(Part::RequestPut(put(key, value, 0))) }],
-                failure: vec![RequestOp { request: Some(Part::RequestRange(get(key, false))) }],
+                success: vec![RequestOp { request: Some(OpRequest::RequestPut(put(key, value, 0))) }],
+                failure: vec![RequestOp { request: Some(OpRequest::RequestRange(get(key, false))) }],
             };
-            let answer = kv.txn(request).await?.into_inner();
-            let header = answer.header.into();
-            let read = answer.responses.into_iter().find_map(|part| match part.response {
-                Some(PartAnswer::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
+
+            let response = kv.txn(request).await?.into_inner();
+            let header = response.header.into();
+            let read = response.responses.into_iter().find_map(|part| match part.response {
+                Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
                 _ => None,
             });
-            (header, if answer.succeeded { Answer::Swapped } else { Answer::NotSwapped(read.flatten()) })
+            (header, if response.succeeded { Answer::Swapped } else { Answer::NotSwapped(read.flatten()) })
         }
         Action::Grant { .. } | Action::Renew { .. } | Action::Revoke { .. } | Action::TimeToLive { .. } => {
-            unreachable!("asked of leases")
+            unreachable!("not a KV action")
         }
     })
 }
@@ -157,30 +167,30 @@ async fn of_lease(mut leases: LeaseClient<Channel>, action: &Action) -> Result<(
     Ok(match action {
         Action::Grant { lease, ttl_s } => {
             let request = LeaseGrantRequest { id: *lease, ttl: *ttl_s };
-            let answer = leases.lease_grant(request).await?.into_inner();
-            (answer.header.into(), Answer::Granted(answer.ttl))
+            let response = leases.lease_grant(request).await?.into_inner();
+            (response.header.into(), Answer::Granted(response.ttl))
         }
         Action::Renew { lease } => {
             // The request stream stays open until the response arrives, as with every real client.
             let request = tokio_stream::once(LeaseKeepAliveRequest { id: *lease });
             let request = tokio_stream::StreamExt::chain(request, tokio_stream::pending());
-            let mut answers = leases.lease_keep_alive(request).await?.into_inner();
-            let answer = answers.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
-            (answer.header.into(), Answer::Renewed(answer.ttl))
+            let mut responses = leases.lease_keep_alive(request).await?.into_inner();
+            let response = responses.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
+            (response.header.into(), Answer::Renewed(response.ttl))
         }
         Action::Revoke { lease } => {
-            let answer = leases.lease_revoke(LeaseRevokeRequest { id: *lease }).await?.into_inner();
-            (answer.header.into(), Answer::Revoked)
+            let response = leases.lease_revoke(LeaseRevokeRequest { id: *lease }).await?.into_inner();
+            (response.header.into(), Answer::Revoked)
         }
         Action::TimeToLive { lease } => {
             let request = LeaseTimeToLiveRequest { id: *lease, keys: false };
-            let answer = leases.lease_time_to_live(request).await?.into_inner();
+            let response = leases.lease_time_to_live(request).await?.into_inner();
             // 0 means less than a second, and can also be a lease that has expired but is not
             // removed yet. Only -1 says that the lease is gone.
-            (answer.header.into(), Answer::Left(answer.ttl))
+            (response.header.into(), Answer::Left(response.ttl))
         }
         Action::Put { .. } | Action::Delete { .. } | Action::Swap { .. } | Action::Get { .. } => {
-            unreachable!("asked of keys")
+            unreachable!("not a lease action")
         }
     })
 }

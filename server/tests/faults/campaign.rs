@@ -42,46 +42,54 @@ pub struct Report {
 }
 
 pub async fn run(plan: &Plan) -> Report {
-    let mut chance = StdRng::seed_from_u64(plan.seed);
+    let mut rng = StdRng::seed_from_u64(plan.seed);
     let mut cluster = Cluster::start(&plan.design, &facilities(&plan.faults));
     let size = cluster.members.len();
     let recorder = Arc::new(Recorder::start());
     let mut findings = Vec::new();
     let mut report = Report { verdict: Verdict::default(), done: 0 };
+
     if let Err(finding) = all_serve(&mut cluster).await {
         cluster.keep_logs(plan.seed);
         report.verdict.findings.push(finding);
         return report;
     }
+
     let endpoints = Arc::new(cluster.endpoints());
     let mut load = Load::start(&endpoints, &recorder, plan.seed);
     if plan.faults.is_empty() {
         tokio::time::sleep(plan.lasting).await;
     }
+
     for fault in &plan.faults {
         assert!(fault.applies_to(size), "{fault:?} needs more than one member");
         tokio::time::sleep(CALM).await;
-        let began = Instant::now();
+
+        let started = Instant::now();
         let before = recorder.operations();
         let leader = leader(&endpoints).await.unwrap_or(0);
-        let what = fault.inflict(&mut cluster, leader, plan.lasting, &mut chance).await;
-        let lasted = began.elapsed();
-        let fallen = cluster.revive();
-        let served = all_serve(&mut cluster).await;
-        let recovered = began.elapsed() - lasted;
+        let description = fault.inflict(&mut cluster, leader, plan.lasting, &mut rng).await;
+        let fault_time = started.elapsed();
+
+        let restarted = cluster.revive();
+        let recovery = all_serve(&mut cluster).await;
+        let recovery_time = started.elapsed() - fault_time;
+
         report.done += 1;
-        let asked = recorder.operations() - before;
+        let operations = recorder.operations() - before;
         eprintln!(
-            "  {fault:?} on {size}: {what}; {:.1} s, everybody served {:.1} s later, {asked} operations{}",
-            lasted.as_secs_f32(),
-            recovered.as_secs_f32(),
-            if fallen > 0 { format!(", {fallen} had to be started again") } else { String::new() }
+            "  {fault:?} on {size}: {description}; {:.1} s, all members served {:.1} s later, {operations} operations{}",
+            fault_time.as_secs_f32(),
+            recovery_time.as_secs_f32(),
+            if restarted > 0 { format!(", {restarted} restarted") } else { String::new() }
         );
-        if let Err(finding) = served {
+
+        if let Err(finding) = recovery {
             findings.push(Finding { what: format!("after {fault:?}: {}", finding.what), ..finding });
             break;
         }
     }
+
     load.stop().await;
     report.verdict = judge(&mut cluster, &endpoints, &recorder, load, findings).await;
     if !report.verdict.findings.is_empty() {
@@ -110,21 +118,24 @@ async fn judge(
     };
     load.hang_up().await;
     let recording = recorder.take();
-    let Some(history) = histories.into_iter().next() else {
+
+    let Some(changes) = histories.into_iter().next() else {
         return Verdict { findings, ..Verdict::default() };
     };
-    let (chronicle, impossible) = Chronicle::new(history);
-    findings.extend(impossible);
-    findings.extend(check::left_over(&recording, &chronicle));
-    let mut verdict = check::all(&recording, &chronicle);
+
+    let (history, inconsistencies) = Chronicle::new(changes);
+    findings.extend(inconsistencies);
+    findings.extend(check::left_over(&recording, &history));
+    let mut verdict = check::all(&recording, &history);
     findings.append(&mut verdict.findings);
+
     let unknown = recording.operations.iter().filter(|operation| operation.done().is_none()).count();
     eprintln!(
         "  {} operations, {unknown} of them of unknown outcome or refused ({} of those happened); {} revisions; {}; {} keys too \
          hard for the search; {} findings",
         recording.operations.len(),
         verdict.unknown_happened,
-        chronicle.last(),
+        history.last(),
         verdict.leases,
         verdict.undecided,
         findings.len(),
@@ -141,49 +152,52 @@ async fn all_histories(endpoints: &[String], revision: i64, findings: &mut Vec<F
             _ => findings.push(Finding {
                 law: Law::Recovery,
                 what: format!(
-                    "member {number} did not tell its history up to {revision} in {HISTORY_BOUND:?}"
+                    "member {number} did not return its history up to {revision} in {HISTORY_BOUND:?}"
                 ),
             }),
         }
     }
-    for (one, other) in histories.iter().zip(histories.iter().skip(1)) {
-        if let Some((left, right)) = one.iter().zip(other).find(|(left, right)| left != right) {
-            let what = format!("two members tell different histories: {left:?} and {right:?}");
-            findings.push(Finding { law: Law::Agreement, what });
-        } else if one.len() != other.len() {
-            let what = format!("two members tell {} and {} changes", one.len(), other.len());
-            findings.push(Finding { law: Law::Agreement, what });
+
+    for (first, second) in histories.iter().zip(histories.iter().skip(1)) {
+        if let Some((left, right)) = first.iter().zip(second).find(|(left, right)| left != right) {
+            let message = format!("two members report different histories: {left:?} and {right:?}");
+            findings.push(Finding { law: Law::Agreement, what: message });
+        } else if first.len() != second.len() {
+            let message = format!("two members report {} and {} changes", first.len(), second.len());
+            findings.push(Finding { law: Law::Agreement, what: message });
         }
     }
+
     let mut hashes = Vec::new();
     for endpoint in endpoints {
         hashes.push(hash(endpoint, revision).await);
     }
     if hashes.iter().any(|hash| hash.is_none() || *hash != hashes[0]) {
-        let what = format!("the members' hashes at {revision} are {hashes:?}");
-        findings.push(Finding { law: Law::Agreement, what });
+        let message = format!("the members' hashes at {revision} are {hashes:?}");
+        findings.push(Finding { law: Law::Agreement, what: message });
     }
     histories
 }
 
 async fn hash(endpoint: &str, revision: i64) -> Option<u32> {
     let mut client = MaintenanceClient::new(connect(endpoint).await?);
-    let told = timeout(HISTORY_BOUND, client.hash_kv(HashKvRequest { revision })).await;
-    Some(told.ok()?.ok()?.into_inner().hash)
+    let result = timeout(HISTORY_BOUND, client.hash_kv(HashKvRequest { revision })).await;
+    Some(result.ok()?.ok()?.into_inner().hash)
 }
 
 async fn history(endpoint: &str, revision: i64) -> Option<Vec<Change>> {
     let mut changes: Vec<Change> = Vec::new();
-    let everything = Bytes::from_static(b"\0");
-    let mut stream = open(endpoint, &everything, &everything, 1).await?;
+    let all_keys = Bytes::from_static(b"\0");
+    let mut stream = open(endpoint, &all_keys, &all_keys, 1).await?;
+
     while changes.last().map_or(1, |(last, _)| *last) < revision {
         for mut event in stream.message().await.ok()??.events {
             // Previous values are checked where clients received them.
             event.prev_kv = None;
-            let at = event.kv.as_ref()?.mod_revision;
+            let event_revision = event.kv.as_ref()?.mod_revision;
             match changes.last_mut() {
-                Some((last, events)) if *last == at => events.push(event),
-                _ => changes.push((at, vec![event])),
+                Some((last, events)) if *last == event_revision => events.push(event),
+                _ => changes.push((event_revision, vec![event])),
             }
         }
     }

@@ -63,24 +63,29 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    pub fn breaks(&self, law: Law) -> bool {
-        self.findings.iter().any(|finding| finding.law == law)
+    pub fn breaks(&self, guarantee: Law) -> bool {
+        self.findings.iter().any(|finding| finding.law == guarantee)
     }
 }
 
 /// Runs all checks that apply to any recording.
-pub fn all(recording: &Recording, chronicle: &Chronicle) -> Verdict {
+pub fn all(recording: &Recording, history: &Chronicle) -> Verdict {
     let mut verdict = Verdict::default();
-    let (findings, unknown_happened) = linear::check(recording, chronicle);
+
+    let (findings, unknown_applied) = linear::check(recording, history);
     verdict.findings.extend(findings);
-    verdict.unknown_happened = unknown_happened;
+    verdict.unknown_happened = unknown_applied;
+
     let (findings, undecided) = search::check(&recording.operations);
     verdict.findings.extend(findings);
     verdict.undecided = undecided;
-    verdict.findings.extend(watch::check(recording, chronicle));
-    let (findings, leases) = lease::check(recording, chronicle);
+
+    verdict.findings.extend(watch::check(recording, history));
+
+    let (findings, leases) = lease::check(recording, history);
     verdict.findings.extend(findings);
     verdict.leases = leases;
+
     verdict.findings.extend(header::check(recording));
     verdict
 }
@@ -88,16 +93,20 @@ pub fn all(recording: &Recording, chronicle: &Chronicle) -> Verdict {
 /// Reports what should have ended but did not: watches that never received the last events, and
 /// abandoned leases that still have keys. Valid only once all faults are over and the cluster had
 /// time to finish.
-pub fn left_over(recording: &Recording, chronicle: &Chronicle) -> Vec<Finding> {
-    let behind = recording.watches.iter().filter_map(|watch| {
-        let due = watch::left_out(watch, chronicle)?;
-        let what =
-            format!("{} was never told of {due}, though history ends at {}", watch.name, chronicle.last());
-        Some(Finding { law: Law::Watch, what })
+pub fn left_over(recording: &Recording, history: &Chronicle) -> Vec<Finding> {
+    let lagging_watches = recording.watches.iter().filter_map(|watch| {
+        let missed = watch::left_out(watch, history)?;
+        let message = format!(
+            "{} never received revision {missed}; the history ends at {}",
+            watch.name,
+            history.last()
+        );
+        Some(Finding { law: Law::Watch, what: message })
     });
-    let leases = lease::left(recording, chronicle).into_iter().map(|lease| {
-        let what = format!("lease {lease:x} still has keys, long after its holder let go of it");
-        Finding { law: Law::Lease, what }
+
+    let leases = lease::left(recording, history).into_iter().map(|lease| {
+        let message = format!("lease {lease:x} still has keys long after its last renewal");
+        Finding { law: Law::Lease, what: message }
     });
-    behind.chain(leases).collect()
+    lagging_watches.chain(leases).collect()
 }

@@ -23,43 +23,47 @@ impl Chronicle {
     /// Indexes changes that are ordered by revision, and returns the inconsistencies found in them.
     /// Revisions that changed no recorded key may be missing.
     pub fn new(changes: Vec<Change>) -> (Chronicle, Vec<Finding>) {
-        let mut chronicle = Chronicle::default();
+        let mut history = Chronicle::default();
         let mut findings = Vec::new();
         let mut last = 1;
         for (revision, events) in &changes {
             if *revision <= last {
-                findings.push(finding(format!("revision {revision} is told after {last}")));
+                findings.push(finding(format!("revision {revision} follows {last}")));
             }
             last = *revision;
             for event in events {
-                findings.extend(chronicle.follow(*revision, event));
+                findings.extend(history.follow(*revision, event));
             }
         }
-        chronicle.changes = changes;
-        (chronicle, findings)
+
+        history.changes = changes;
+        (history, findings)
     }
 
     fn follow(&mut self, revision: i64, event: &Event) -> Option<Finding> {
         let Some(kv) = &event.kv else { return Some(finding(format!("an event of {revision} has no pair"))) };
         let versions = self.keys.entry(kv.key.clone()).or_default();
-        let before = versions.last().and_then(|(_, kv)| kv.as_ref());
-        let wrong = |what: &str| Some(finding(format!("{what}: {kv:?} at {revision}, before it {before:?}")));
-        let fault = if kv.mod_revision != revision {
-            wrong("an event carries another revision")
+        let previous = versions.last().and_then(|(_, kv)| kv.as_ref());
+
+        let report =
+            |message: &str| Some(finding(format!("{message}: {kv:?} at {revision}, before it {previous:?}")));
+        let inconsistency = if kv.mod_revision != revision {
+            report("an event carries another revision")
         } else if event.r#type() == EventType::Delete {
-            if before.is_none() { wrong("a key that was not there was deleted") } else { None }
+            if previous.is_none() { report("a missing key was deleted") } else { None }
         } else {
-            let created = before.map_or(revision, |before| before.create_revision);
-            let version = before.map_or(1, |before| before.version + 1);
+            let created = previous.map_or(revision, |previous| previous.create_revision);
+            let version = previous.map_or(1, |previous| previous.version + 1);
             if (kv.create_revision, kv.version) == (created, version) {
                 None
             } else {
-                wrong("a pair counts itself wrongly")
+                report("wrong create revision or version")
             }
         };
-        let now = (event.r#type() == EventType::Put).then(|| kv.clone());
-        versions.push((revision, now));
-        fault
+
+        let current = (event.r#type() == EventType::Put).then(|| kv.clone());
+        versions.push((revision, current));
+        inconsistency
     }
 
     pub fn changes(&self) -> &[Change] {
@@ -79,11 +83,11 @@ impl Chronicle {
 
     /// Returns the keys attached to `lease` right after `revision`. Scans all keys.
     pub fn keys_of(&self, lease: i64, revision: i64) -> Vec<Bytes> {
-        let holds = |key: &&Bytes| self.at(key, revision).is_some_and(|kv| kv.lease == lease);
-        self.keys.keys().filter(holds).cloned().collect()
+        let is_attached = |key: &&Bytes| self.at(key, revision).is_some_and(|kv| kv.lease == lease);
+        self.keys.keys().filter(is_attached).cloned().collect()
     }
 }
 
-fn finding(what: String) -> Finding {
-    Finding { law: Law::Agreement, what }
+fn finding(message: String) -> Finding {
+    Finding { law: Law::Agreement, what: message }
 }

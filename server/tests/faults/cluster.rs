@@ -66,55 +66,58 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if this machine lacks one of `facilities`, so that no fault is silently left out.
-    pub fn start(design: &Design, facilities: &[Facility]) -> Cluster {
+    pub fn start(config: &Design, facilities: &[Facility]) -> Cluster {
         let home = tempfile::tempdir().expect("a temporary directory");
-        let hosts = design.members + design.guests;
+        let hosts = config.members + config.guests;
         let network = facilities.contains(&Facility::Network).then(|| require(Network::new(hosts)));
         let clocks = facilities.contains(&Facility::Clocks);
         if clocks {
             require(try_faketime(home.path()));
         }
 
-        let addresses: Vec<(String, String)> = (0..design.members)
+        let addresses: Vec<(String, String)> = (0..config.members)
             .map(|number| match &network {
                 Some(network) => {
                     let address = network.address(number);
                     (format!("http://{address}:{CLIENT_PORT}"), format!("http://{address}:{PEER_PORT}"))
                 }
                 None => {
-                    let ports = Launch::alone(design.program.clone(), home.path());
+                    let ports = Launch::alone(config.program.clone(), home.path());
                     (ports.endpoint(), ports.peer_url())
                 }
             })
             .collect();
-        let list: Vec<String> =
+        let initial_cluster: Vec<String> =
             addresses.iter().enumerate().map(|(number, (_, peer))| format!("m{number}={peer}")).collect();
-        let list = list.join(",");
+        let initial_cluster = initial_cluster.join(",");
+
         let mut members = Vec::new();
         for (number, (client, peer)) in addresses.iter().enumerate() {
-            let own = home.path().join(format!("m{number}"));
-            std::fs::create_dir(&own).expect("our own directory");
-            let volume = facilities.contains(&Facility::Volumes).then(|| require(Volume::new(&own)));
-            let data = volume.as_ref().map_or(&*own, Volume::path).join("data");
-            let clock = own.join("clock");
-            std::fs::write(&clock, "+0\n").expect("our own directory");
-            let mut environment = design.environment.clone();
+            let member_dir = home.path().join(format!("m{number}"));
+            std::fs::create_dir(&member_dir).expect("the test directory is writable");
+            let volume = facilities.contains(&Facility::Volumes).then(|| require(Volume::new(&member_dir)));
+            let data = volume.as_ref().map_or(&*member_dir, Volume::path).join("data");
+            let clock = member_dir.join("clock");
+            std::fs::write(&clock, "+0\n").expect("the test directory is writable");
+            let mut environment = config.environment.clone();
             if clocks {
                 environment.extend(faketime(&clock));
             }
+
             members.push(Member {
                 endpoint: client.clone(),
                 volume,
-                program: design.program.clone(),
-                arguments: arguments(&design.program, number, &data, client, peer, &list),
+                program: config.program.clone(),
+                arguments: arguments(&config.program, number, &data, client, peer, &initial_cluster),
                 environment,
                 space: network.as_ref().map(|network| network.space(number)),
                 clock,
-                log: own.join("log"),
+                log: member_dir.join("log"),
                 may_end: false,
                 child: None,
             });
         }
+
         let mut cluster = Cluster { members, network, _home: home };
         cluster.members.iter_mut().for_each(Member::begin);
         cluster
@@ -126,38 +129,43 @@ impl Cluster {
 
     /// Starts all members that are not running, and returns their number.
     pub fn revive(&mut self) -> usize {
-        let mut dead = 0;
+        let mut restarted = 0;
         for member in &mut self.members {
             if !member.is_running() {
-                dead += 1;
+                restarted += 1;
                 member.begin();
             }
         }
-        dead
+        restarted
     }
 
     /// Copies the members' logs to a directory that outlives the test, and prints its path.
     pub fn keep_logs(&self, seed: u64) {
-        let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("faults-{seed}"));
-        let _ = std::fs::create_dir_all(&kept);
+        let saved_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("faults-{seed}"));
+        let _ = std::fs::create_dir_all(&saved_dir);
         for (number, member) in self.members.iter().enumerate() {
-            let _ = std::fs::copy(&member.log, kept.join(format!("m{number}.log")));
+            let _ = std::fs::copy(&member.log, saved_dir.join(format!("m{number}.log")));
         }
-        eprintln!("  the members' logs are kept in {}", kept.display());
+        eprintln!("  the members' logs are kept in {}", saved_dir.display());
     }
 }
 
 impl Member {
     pub fn begin(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
-        let log = File::options().create(true).append(true).open(&self.log).expect("our own directory");
-        let errors = log.try_clone().expect("an open file");
+        assert!(self.child.is_none(), "the member is already running");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .expect("the test directory is writable");
+        let stderr = log.try_clone().expect("an open file");
+
         // Each of these programs replaces itself with the next, so that the child's process ID is
         // the member's.
         let mut command = match &self.space {
-            Some(space) => {
+            Some(namespace) => {
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", space, "env"]);
+                command.args(["netns", "exec", namespace, "env"]);
                 command
             }
             None => Command::new("env"),
@@ -167,14 +175,17 @@ impl Member {
         // Only `PATH` is passed on, so that the caller's environment cannot change the member's
         // behaviour.
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-        let child = command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn();
-        self.child = Some(child.expect("ip and env are there"));
+
+        let child = command.stdin(Stdio::null()).stdout(log).stderr(stderr).spawn();
+        self.child = Some(child.expect("ip and env are installed"));
         self.may_end = false;
     }
 
     pub fn is_running(&mut self) -> bool {
-        let running =
-            self.child.as_mut().is_some_and(|child| child.try_wait().expect("our own child").is_none());
+        let running = self
+            .child
+            .as_mut()
+            .is_some_and(|child| child.try_wait().expect("the child can be waited for").is_none());
         if !running {
             self.child = None;
         }
@@ -185,7 +196,7 @@ impl Member {
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
-            child.wait().expect("our own child");
+            child.wait().expect("the child can be waited for");
         }
     }
 
@@ -193,6 +204,7 @@ impl Member {
     /// enough.
     pub fn stop(&mut self) -> bool {
         self.signal(Signal::TERM);
+
         let deadline = Deadline::after(Duration::from_secs(10));
         while self.is_running() {
             if !deadline.pause() {
@@ -214,8 +226,8 @@ impl Member {
     /// Sets the member's time of day to `seconds` away from the real one.
     pub fn shift_clock(&self, seconds: i64) {
         let new = self.clock.with_extension("new");
-        std::fs::write(&new, format!("{seconds:+}\n")).expect("our own directory");
-        std::fs::rename(&new, &self.clock).expect("our own directory");
+        std::fs::write(&new, format!("{seconds:+}\n")).expect("the test directory is writable");
+        std::fs::rename(&new, &self.clock).expect("the test directory is writable");
     }
 
     fn signal(&mut self, signal: Signal) {
@@ -249,27 +261,32 @@ fn arguments(
     data: &Path,
     client: &str,
     peer: &str,
-    list: &str,
+    initial_cluster: &str,
 ) -> Vec<String> {
     let name = format!("m{number}");
     let data = data.to_str().expect("temporary directories have plain names");
-    let usual = [
+    let common_flags = [
         ("--name", &*name),
         ("--data-dir", data),
         ("--listen-client-urls", client),
         ("--advertise-client-urls", client),
         ("--listen-peer-urls", peer),
         ("--initial-advertise-peer-urls", peer),
-        ("--initial-cluster", list),
+        ("--initial-cluster", initial_cluster),
         ("--heartbeat-interval", "100"),
         ("--election-timeout", "1000"),
         // Low enough that members that were away for long receive snapshots.
         ("--snapshot-count", "2000"),
     ];
-    let ours = [("--snapshot-catchup-entries", "500"), ("--log-segment-bytes", "4MiB")];
-    let etcd = program.file_name().is_some_and(|name| name == "etcd");
-    let ours = ours.into_iter().filter(|_| !etcd);
-    usual.into_iter().chain(ours).flat_map(|(flag, value)| [flag.to_owned(), value.to_owned()]).collect()
+
+    let tenure_flags = [("--snapshot-catchup-entries", "500"), ("--log-segment-bytes", "4MiB")];
+    let is_etcd = program.file_name().is_some_and(|name| name == "etcd");
+    let tenure_flags = tenure_flags.into_iter().filter(|_| !is_etcd);
+    common_flags
+        .into_iter()
+        .chain(tenure_flags)
+        .flat_map(|(flag, value)| [flag.to_owned(), value.to_owned()])
+        .collect()
 }
 
 fn faketime(clock: &Path) -> [(String, String); 4] {
@@ -288,15 +305,17 @@ fn try_faketime(home: &Path) -> Result<(), String> {
     if !Path::new(FAKETIME).is_file() {
         return Err("libfaketime is not installed".to_owned());
     }
+
     let clock = home.join("clock");
-    std::fs::write(&clock, "+1000000000\n").expect("our own directory");
+    std::fs::write(&clock, "+1000000000\n").expect("the test directory is writable");
     let settings = faketime(&clock).map(|(name, value)| format!("{name}={value}"));
-    let mut words: Vec<&str> = settings.iter().map(String::as_str).collect();
-    words.extend(["date", "+%s"]);
-    let seen: i64 = run("env", &words)?.parse().map_err(|_| "date printed no number".to_owned())?;
+    let mut args: Vec<&str> = settings.iter().map(String::as_str).collect();
+    args.extend(["date", "+%s"]);
+    let shifted: i64 = run("env", &args)?.parse().map_err(|_| "date printed no number".to_owned())?;
+
     let now =
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |now| now.as_secs());
-    if seen - (now as i64) < 900_000_000 {
+    if shifted - (now as i64) < 900_000_000 {
         return Err("libfaketime has no effect here".to_owned());
     }
     Ok(())

@@ -112,29 +112,30 @@ impl Fault {
         self,
         cluster: &mut Cluster,
         leader: usize,
-        lasting: Duration,
-        chance: &mut StdRng,
+        duration: Duration,
+        rng: &mut StdRng,
     ) -> String {
         let mut followers: Vec<usize> =
             (0..cluster.members.len()).filter(|number| *number != leader).collect();
-        followers.shuffle(chance);
+        followers.shuffle(rng);
         let follower = followers.first().copied().unwrap_or(leader);
+
         match self {
-            Fault::KillLeader => kill(cluster, &[leader], lasting).await,
-            Fault::KillFollower => kill(cluster, &[follower], lasting).await,
+            Fault::KillLeader => kill(cluster, &[leader], duration).await,
+            Fault::KillFollower => kill(cluster, &[follower], duration).await,
             Fault::KillAll => {
                 let all: Vec<usize> = (0..cluster.members.len()).collect();
-                kill(cluster, &all, Duration::from_millis(chance.random_range(0..500))).await
+                kill(cluster, &all, Duration::from_millis(rng.random_range(0..500))).await
             }
-            Fault::KillMajority => kill_majorities(cluster, leader, lasting, chance).await,
-            Fault::PauseLeader => pause(cluster, leader, lasting).await,
-            Fault::PauseFollower => pause(cluster, follower, lasting).await,
-            Fault::StallDisk => stall(cluster, leader, lasting, chance).await,
-            Fault::FullDisk => fill(cluster, follower, lasting).await,
-            Fault::ClockAhead => shift(cluster, leader, 100_000, lasting).await,
-            Fault::ClockBack => shift(cluster, leader, -100_000, lasting).await,
+            Fault::KillMajority => kill_majorities(cluster, leader, duration, rng).await,
+            Fault::PauseLeader => pause(cluster, leader, duration).await,
+            Fault::PauseFollower => pause(cluster, follower, duration).await,
+            Fault::StallDisk => stall(cluster, leader, duration, rng).await,
+            Fault::FullDisk => fill(cluster, follower, duration).await,
+            Fault::ClockAhead => shift(cluster, leader, 100_000, duration).await,
+            Fault::ClockBack => shift(cluster, leader, -100_000, duration).await,
             Fault::Rolling => rolling(cluster).await,
-            Fault::Several => several(cluster, leader, follower, lasting).await,
+            Fault::Several => several(cluster, leader, follower, duration).await,
             Fault::CutLeader
             | Fault::CutFollower
             | Fault::CutMinority
@@ -142,7 +143,7 @@ impl Fault {
             | Fault::DeafLeader
             | Fault::Bridge
             | Fault::Loss
-            | Fault::Slow => self.disturb(cluster, leader, &followers, lasting).await,
+            | Fault::Slow => self.disturb(cluster, leader, &followers, duration).await,
         }
     }
 
@@ -152,60 +153,65 @@ impl Fault {
         cluster: &mut Cluster,
         leader: usize,
         followers: &[usize],
-        lasting: Duration,
+        duration: Duration,
     ) -> String {
         let network = network_of(cluster);
-        let what = match self {
+        let description = match self {
             Fault::CutLeader => {
-                followers.iter().for_each(|other| network.cut(leader, *other));
+                part(network, &[leader], followers);
                 format!("leader {leader} cut off")
             }
             Fault::CutFollower => {
-                let alone = followers[0];
-                let others = followers[1..].iter().chain([&leader]);
-                others.for_each(|other| network.cut(alone, *other));
-                format!("follower {alone} cut off")
+                let isolated = followers[0];
+                part(network, &[isolated], &followers[1..]);
+                network.cut(isolated, leader);
+                format!("follower {isolated} cut off")
             }
             Fault::CutMinority => {
-                let small = [&[leader], &followers[..followers.len().div_ceil(2) - 1]].concat();
-                let large: Vec<usize> =
-                    followers.iter().copied().filter(|other| !small.contains(other)).collect();
-                part(network, &small, &large);
-                format!("{small:?} with the leader {leader} cut off from {large:?}")
+                let minority = [&[leader], &followers[..followers.len().div_ceil(2) - 1]].concat();
+                let majority: Vec<usize> =
+                    followers.iter().copied().filter(|to| !minority.contains(to)).collect();
+                part(network, &minority, &majority);
+                format!("{minority:?} with the leader {leader} cut off from {majority:?}")
             }
             Fault::MuteLeader => {
-                followers.iter().for_each(|other| network.set(leader, *other, Way::Cut));
-                format!("nobody hears leader {leader}")
+                for &follower in followers {
+                    network.set(leader, follower, Way::Cut);
+                }
+                format!("packets from leader {leader} dropped")
             }
             Fault::DeafLeader => {
-                followers.iter().for_each(|other| network.set(*other, leader, Way::Cut));
-                format!("leader {leader} hears nobody")
+                for &follower in followers {
+                    network.set(follower, leader, Way::Cut);
+                }
+                format!("packets to leader {leader} dropped")
             }
             Fault::Bridge => {
-                let (between, others) = followers.split_last().expect("there are at least two followers");
+                let (bridge, others) = followers.split_last().expect("there are at least two followers");
                 let (near, far) = others.split_at(others.len() / 2);
                 let near = [&[leader], near].concat();
                 part(network, &near, far);
-                format!("{near:?} and {far:?} hear of each other only through {between}")
+                format!("{near:?} and {far:?} connected only through {bridge}")
             }
             Fault::Loss => {
-                for one in followers.iter().chain([&leader]) {
-                    for other in followers.iter().chain([&leader]).filter(|other| *other != one) {
-                        network.set(*one, *other, Way::Lossy(25));
+                for from in followers.iter().chain([&leader]) {
+                    for to in followers.iter().chain([&leader]).filter(|to| *to != from) {
+                        network.set(*from, *to, Way::Lossy(25));
                     }
                 }
                 "every fourth packet between members lost".to_owned()
             }
             _ => {
                 network.slow(leader);
-                let how =
+                let effect =
                     if network.delays { "delayed by 60 ms" } else { "on a link of 1 Mbit/s (no netem here)" };
-                format!("all that leader {leader} sends {how}")
+                format!("packets from leader {leader} {effect}")
             }
         };
-        tokio::time::sleep(lasting).await;
+
+        tokio::time::sleep(duration).await;
         network.heal();
-        what
+        description
     }
 }
 
@@ -213,16 +219,23 @@ fn network_of(cluster: &mut Cluster) -> &mut Network {
     cluster.network.as_mut().expect("the cluster was started with a network")
 }
 
-fn part(network: &mut Network, some: &[usize], others: &[usize]) {
-    for one in some {
-        others.iter().for_each(|other| network.cut(*one, *other));
+fn part(network: &mut Network, left: &[usize], right: &[usize]) {
+    for from in left {
+        for to in right {
+            network.cut(*from, *to);
+        }
     }
 }
 
-async fn kill(cluster: &mut Cluster, victims: &[usize], lasting: Duration) -> String {
-    victims.iter().for_each(|victim| cluster.members[*victim].kill());
-    tokio::time::sleep(lasting).await;
-    victims.iter().for_each(|victim| cluster.members[*victim].begin());
+async fn kill(cluster: &mut Cluster, victims: &[usize], duration: Duration) -> String {
+    for &victim in victims {
+        cluster.members[victim].kill();
+    }
+    tokio::time::sleep(duration).await;
+
+    for &victim in victims {
+        cluster.members[victim].begin();
+    }
     format!("{victims:?} killed")
 }
 
@@ -230,98 +243,107 @@ async fn kill(cluster: &mut Cluster, victims: &[usize], lasting: Duration) -> St
 async fn kill_majorities(
     cluster: &mut Cluster,
     leader: usize,
-    lasting: Duration,
-    chance: &mut StdRng,
+    duration: Duration,
+    rng: &mut StdRng,
 ) -> String {
     let members = cluster.members.len();
     let majority = members / 2 + 1;
-    let end = tokio::time::Instant::now() + lasting;
+    let deadline = tokio::time::Instant::now() + duration;
     let mut first = leader;
-    let mut times = 0;
-    while tokio::time::Instant::now() < end {
+    let mut rounds = 0;
+
+    while tokio::time::Instant::now() < deadline {
         let victims = (0..majority).map(|next| (first + next) % members);
         for victim in victims.clone() {
             cluster.members[victim].kill();
-            tokio::time::sleep(Duration::from_millis(chance.random_range(0..100))).await;
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
         }
-        tokio::time::sleep(Duration::from_millis(chance.random_range(100..1_000))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(100..1_000))).await;
+
         for victim in victims {
             cluster.members[victim].begin();
-            tokio::time::sleep(Duration::from_millis(chance.random_range(0..100))).await;
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
         }
+
         // Sometimes long enough to elect a leader.
-        tokio::time::sleep(Duration::from_millis(chance.random_range(500..3_000))).await;
-        first = chance.random_range(0..members);
-        times += 1;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(500..3_000))).await;
+        first = rng.random_range(0..members);
+        rounds += 1;
     }
-    format!("{majority} members killed, {times} times")
+    format!("{majority} members killed, {rounds} times")
 }
 
-async fn pause(cluster: &mut Cluster, victim: usize, lasting: Duration) -> String {
+async fn pause(cluster: &mut Cluster, victim: usize, duration: Duration) -> String {
     cluster.members[victim].pause();
-    tokio::time::sleep(lasting).await;
+    tokio::time::sleep(duration).await;
     cluster.members[victim].resume();
     format!("{victim} stopped")
 }
 
 /// Stalls the disk for short times, and finally for longer than an election takes.
-async fn stall(cluster: &mut Cluster, victim: usize, lasting: Duration, chance: &mut StdRng) -> String {
+async fn stall(cluster: &mut Cluster, victim: usize, duration: Duration, rng: &mut StdRng) -> String {
     let volume = cluster.members[victim].volume.as_ref().expect("the cluster was started with volumes");
-    let end = tokio::time::Instant::now() + lasting / 2;
-    while tokio::time::Instant::now() < end {
+    let deadline = tokio::time::Instant::now() + duration / 2;
+    while tokio::time::Instant::now() < deadline {
         volume.stall();
-        tokio::time::sleep(Duration::from_millis(chance.random_range(50..300))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(50..300))).await;
         volume.thaw();
-        tokio::time::sleep(Duration::from_millis(chance.random_range(10..100))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(10..100))).await;
     }
+
     volume.stall();
-    tokio::time::sleep(lasting / 2).await;
+    tokio::time::sleep(duration / 2).await;
     volume.thaw();
     format!("disk of {victim} slow, then stalled")
 }
 
-async fn fill(cluster: &mut Cluster, victim: usize, lasting: Duration) -> String {
+async fn fill(cluster: &mut Cluster, victim: usize, duration: Duration) -> String {
     let volume = cluster.members[victim].volume.as_ref().expect("the cluster was started with volumes");
     volume.fill();
-    tokio::time::sleep(lasting).await;
+    tokio::time::sleep(duration).await;
     volume.free();
+
     // A write that failed while the disk was full may end the member now or later.
     cluster.members[victim].may_end = true;
-    let ended = if cluster.members[victim].is_running() { "it runs still" } else { "it ended" };
-    format!("disk of {victim} full: {ended}")
+    let state = if cluster.members[victim].is_running() { "still running" } else { "exited" };
+    format!("disk of {victim} full: {state}")
 }
 
-async fn shift(cluster: &mut Cluster, victim: usize, seconds: i64, lasting: Duration) -> String {
+async fn shift(cluster: &mut Cluster, victim: usize, seconds: i64, duration: Duration) -> String {
     cluster.members[victim].shift_clock(seconds);
-    tokio::time::sleep(lasting).await;
+    tokio::time::sleep(duration).await;
     cluster.members[victim].shift_clock(0);
     format!("clock of {victim} off by {seconds} s")
 }
 
 async fn rolling(cluster: &mut Cluster) -> String {
-    let mut polite = 0;
+    let mut graceful = 0;
     for number in 0..cluster.members.len() {
-        polite += usize::from(cluster.members[number].stop());
+        graceful += usize::from(cluster.members[number].stop());
         cluster.members[number].begin();
         // The result is ignored: the check of all members after the fault reports a member that
         // does not serve.
         comes_back(&mut cluster.members[number]).await;
     }
-    format!("restarted one by one, {polite} of {} politely", cluster.members.len())
+    format!("restarted one by one, {graceful} of {} gracefully", cluster.members.len())
 }
 
-async fn several(cluster: &mut Cluster, leader: usize, follower: usize, lasting: Duration) -> String {
+async fn several(cluster: &mut Cluster, leader: usize, follower: usize, duration: Duration) -> String {
     let members = cluster.members.len();
     cluster.members[leader].shift_clock(-3_600);
     let network = network_of(cluster);
-    for one in 0..members {
-        (0..members).filter(|other| *other != one).for_each(|other| network.set(one, other, Way::Lossy(10)));
+    for from in 0..members {
+        for to in (0..members).filter(|to| *to != from) {
+            network.set(from, to, Way::Lossy(10));
+        }
     }
-    tokio::time::sleep(lasting / 3).await;
+
+    tokio::time::sleep(duration / 3).await;
     cluster.members[follower].kill();
-    tokio::time::sleep(lasting / 3).await;
+    tokio::time::sleep(duration / 3).await;
     cluster.members[leader].pause();
-    tokio::time::sleep(lasting / 3).await;
+    tokio::time::sleep(duration / 3).await;
+
     cluster.members[leader].resume();
     cluster.members[follower].begin();
     network_of(cluster).heal();

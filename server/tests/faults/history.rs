@@ -1,5 +1,5 @@
 //! Recorded requests and responses of all clients, with start and end times on one monotonic clock.
-//! This is plain data, which the checkers judge afterwards.
+//! This is plain data, which the checkers verify afterwards.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -110,7 +110,7 @@ pub struct Operation {
 impl Operation {
     pub fn done(&self) -> Option<(Header, &Answer)> {
         match &self.outcome {
-            Outcome::Done(header, answer) => Some((*header, answer)),
+            Outcome::Done(header, response) => Some((*header, response)),
             Outcome::Refused(_) | Outcome::Unknown(_) => None,
         }
     }
@@ -163,15 +163,18 @@ pub struct Recording {
 impl Recording {
     /// Returns the times at which clients saw the cluster's revision, ordered by time.
     pub fn sightings(&self) -> Vec<Sighting> {
-        let answers = self.operations.iter().filter_map(|operation| {
+        let responses = self.operations.iter().filter_map(|operation| {
             let (header, _) = operation.done()?;
             Some(Sighting { at: operation.answered, revision: header.revision })
         });
-        let told = self.watches.iter().flat_map(|watch| &watch.pieces).flat_map(|piece| &piece.deliveries);
-        let told = told.map(|told| Sighting { at: told.at, revision: told.header.revision });
-        let mut sightings: Vec<Sighting> = answers.chain(told).collect();
-        sightings.sort_unstable_by_key(|sighting| sighting.at);
-        sightings
+        let deliveries =
+            self.watches.iter().flat_map(|watch| &watch.pieces).flat_map(|segment| &segment.deliveries);
+        let deliveries =
+            deliveries.map(|delivery| Sighting { at: delivery.at, revision: delivery.header.revision });
+
+        let mut observations: Vec<Sighting> = responses.chain(deliveries).collect();
+        observations.sort_unstable_by_key(|observation| observation.at);
+        observations
     }
 }
 

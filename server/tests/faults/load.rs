@@ -1,6 +1,6 @@
 //! The clients: workers that put, delete, swap and read a few keys, holders that keep leases alive
-//! and then let them expire, and followers that watch at changing members. All of them record what
-//! they observe and judge nothing.
+//! and then let them expire, and watchers that watch at changing members. All of them record what
+//! they observe and check nothing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -38,17 +38,17 @@ const TTLS_S: std::ops::Range<i64> = 2..5;
 /// no leases.
 const REMOVAL_BOUND: Duration = Duration::from_secs(60);
 
-/// Maximum lag of followers behind a cluster without faults.
+/// Maximum lag of watchers behind a cluster without faults.
 const TOLD_BOUND: Duration = Duration::from_secs(20);
 
 /// All running clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
-    /// Ends the followers. Set later than `stop`, once all events have been delivered.
+    /// Ends the watchers. Set later than `stop`, once all events have been delivered.
     hang_up: Arc<AtomicBool>,
     clients: JoinSet<()>,
     followers: JoinSet<()>,
-    /// Last revision that each follower received.
+    /// Last revision that each watcher received.
     told: Vec<Arc<AtomicI64>>,
 }
 
@@ -61,10 +61,11 @@ impl Load {
             followers: JoinSet::new(),
             told: (0..FOLLOWERS).map(|_| Arc::default()).collect(),
         };
+
         for number in 0..WORKERS + HOLDERS {
             let caller = Caller::new(number, endpoints.clone(), recorder.clone());
-            let chance = StdRng::seed_from_u64(seed ^ number as u64);
-            let client = Client { number, caller, chance, recorder: recorder.clone(), made: 0 };
+            let rng = StdRng::seed_from_u64(seed ^ number as u64);
+            let client = Client { number, caller, chance: rng, recorder: recorder.clone(), made: 0 };
             let stop = load.stop.clone();
             if number < WORKERS {
                 load.clients.spawn(client.work(stop));
@@ -72,46 +73,48 @@ impl Load {
                 load.clients.spawn(client.hold_leases(stop));
             }
         }
+
         for number in 0..FOLLOWERS {
-            let follower = Follower {
+            let watcher = Follower {
                 number,
                 endpoints: endpoints.clone(),
                 recorder: recorder.clone(),
                 told: load.told[number].clone(),
                 chance: StdRng::seed_from_u64(seed ^ 0xf0 ^ number as u64),
             };
-            load.followers.spawn(follower.follow(load.hang_up.clone()));
+            load.followers.spawn(watcher.follow(load.hang_up.clone()));
         }
         load
     }
 
-    /// Lets workers and holders finish their current operation. Followers continue.
+    /// Lets workers and holders finish their current operation. Watchers continue.
     pub async fn stop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        while let Some(ended) = self.clients.join_next().await {
-            ended.expect("a client cannot panic");
+        while let Some(result) = self.clients.join_next().await {
+            result.expect("a client panicked");
         }
     }
 
-    /// Waits until the followers of all keys have received this revision. If one never does, the
+    /// Waits until the watchers of all keys have received this revision. If one never does, the
     /// watch check reports the gap.
     pub async fn told_up_to(&self, revision: i64) {
-        let lag = || {
-            let mut whole = self.told.iter().enumerate().filter(|(number, _)| follows_everything(*number));
-            whole.any(|(_, told)| told.load(Ordering::Relaxed) < revision)
+        let is_lagging = || {
+            let mut watchers = self.told.iter().enumerate().filter(|(number, _)| follows_everything(*number));
+            watchers.any(|(_, received)| received.load(Ordering::Relaxed) < revision)
         };
-        let told = async {
-            while lag() {
+
+        let caught_up = async {
+            while is_lagging() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        let _ = timeout(TOLD_BOUND, told).await;
+        let _ = timeout(TOLD_BOUND, caught_up).await;
     }
 
     pub async fn hang_up(mut self) {
         self.hang_up.store(true, Ordering::Relaxed);
-        while let Some(ended) = self.followers.join_next().await {
-            ended.expect("a follower cannot panic");
+        while let Some(result) = self.followers.join_next().await {
+            result.expect("a watcher panicked");
         }
     }
 }
@@ -147,15 +150,16 @@ impl Client {
                 58..88 => drop(self.caller.ask(Action::Get { key, serializable: false }).await),
                 _ => drop(self.caller.ask(Action::Get { key, serializable: true }).await),
             }
-            let rest = self.chance.random_range(0..=REST_MAX_MS);
-            tokio::time::sleep(Duration::from_millis(rest)).await;
+
+            let pause = self.chance.random_range(0..=REST_MAX_MS);
+            tokio::time::sleep(Duration::from_millis(pause)).await;
         }
     }
 
     async fn put(&mut self, key: Bytes) -> Option<Answer> {
         let value = self.value();
-        let told = self.caller.ask(Action::Put { key, value, lease: 0 }).await;
-        told.map(|(_, answer)| answer)
+        let reply = self.caller.ask(Action::Put { key, value, lease: 0 }).await;
+        reply.map(|(_, response)| response)
     }
 
     /// Compares and swaps, based on a read that may be stale.
@@ -166,6 +170,7 @@ impl Client {
         else {
             return;
         };
+
         let unchanged_since = read.as_ref().map_or(0, |kv| kv.mod_revision);
         let expected = read.map(|kv: KeyValue| kv.value);
         let value = self.value();
@@ -182,20 +187,23 @@ impl Client {
             if self.caller.ask(Action::Grant { lease, ttl_s }).await.is_none() {
                 continue;
             }
+
             for number in 0..3 {
                 let key = format!("lease/{lease:x}/{number}").into();
                 let value = self.value();
                 self.caller.ask(Action::Put { key, value, lease }).await;
             }
+
             let renewals = self.chance.random_range(1..8);
             for _ in 0..renewals {
-                let rest = Duration::from_millis(ttl_s as u64 * self.chance.random_range(150..400));
-                tokio::time::sleep(rest).await;
-                let told = self.caller.ask(Action::Renew { lease }).await;
-                if let Some((_, Answer::Renewed(0))) = told {
+                let pause = Duration::from_millis(ttl_s as u64 * self.chance.random_range(150..400));
+                tokio::time::sleep(pause).await;
+                let reply = self.caller.ask(Action::Renew { lease }).await;
+                if let Some((_, Answer::Renewed(0))) = reply {
                     break;
                 }
             }
+
             if self.chance.random_bool(0.15) {
                 self.caller.ask(Action::Revoke { lease }).await;
             }
@@ -204,17 +212,18 @@ impl Client {
     }
 
     async fn see_gone(&mut self, lease: i64) {
-        let gone = async {
+        let removed = async {
             loop {
-                let told = self.caller.ask(Action::TimeToLive { lease }).await;
-                if let Some((_, Answer::Left(-1))) = told {
+                let reply = self.caller.ask(Action::TimeToLive { lease }).await;
+                if let Some((_, Answer::Left(-1))) = reply {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         };
-        // A timeout is no failure here: the final checks find leases that were never removed.
-        let _ = timeout(REMOVAL_BOUND, gone).await;
+
+        // A timeout is not a failure here: the final checks find leases that were never removed.
+        let _ = timeout(REMOVAL_BOUND, removed).await;
     }
 }
 
@@ -233,7 +242,7 @@ fn follows_everything(number: usize) -> bool {
 }
 
 impl Follower {
-    async fn follow(mut self, hang_up: Arc<AtomicBool>) {
+    async fn follow(mut self, stop: Arc<AtomicBool>) {
         let (from, to) = if follows_everything(self.number) { ("\0", "\0") } else { ("w/", "w0") };
         let mut watch = Watch {
             name: format!("watch {}", self.number),
@@ -241,50 +250,55 @@ impl Follower {
             to: Bytes::from_static(to.as_bytes()),
             pieces: Vec::new(),
         };
+
         let mut next = 1;
         let mut member = self.number;
-        while !hang_up.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             member = (member + 1) % self.endpoints.len();
-            let patience = Duration::from_millis(self.chance.random_range(1_500..6_000));
-            if let Some(piece) = self.piece(&watch, member, next, patience, &hang_up).await {
-                let told = piece.deliveries.iter().flat_map(|delivery| &delivery.events);
-                next = told.map(|event| revision(event) + 1).max().unwrap_or(next).max(next);
-                watch.pieces.push(piece);
+            let duration = Duration::from_millis(self.chance.random_range(1_500..6_000));
+            if let Some(segment) = self.piece(&watch, member, next, duration, &stop).await {
+                let events = segment.deliveries.iter().flat_map(|delivery| &delivery.events);
+                next = events.map(|event| revision(event) + 1).max().unwrap_or(next).max(next);
+                watch.pieces.push(segment);
             } else {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
+
         self.recorder.watch(watch);
     }
 
     /// Watches over one connection until it ends, nothing arrives for a while, or slightly more
-    /// than `patience` has passed.
+    /// than `duration` has passed.
     async fn piece(
         &self,
         watch: &Watch,
         member: usize,
         from: i64,
-        patience: Duration,
-        hang_up: &AtomicBool,
+        duration: Duration,
+        stop: &AtomicBool,
     ) -> Option<Piece> {
-        let opened = timeout(patience, open(&self.endpoints[member], &watch.from, &watch.to, from)).await;
+        let opened = timeout(duration, open(&self.endpoints[member], &watch.from, &watch.to, from)).await;
         let mut stream = opened.ok().flatten()?;
-        let mut piece = Piece { member, from, deliveries: Vec::new() };
-        let end = tokio::time::Instant::now() + patience;
-        while tokio::time::Instant::now() < end {
-            let quiet = if hang_up.load(Ordering::Relaxed) { 300 } else { 1_500 };
-            let Ok(Ok(Some(response))) = timeout(Duration::from_millis(quiet), stream.message()).await else {
+
+        let mut segment = Piece { member, from, deliveries: Vec::new() };
+        let deadline = tokio::time::Instant::now() + duration;
+        while tokio::time::Instant::now() < deadline {
+            let idle_ms = if stop.load(Ordering::Relaxed) { 300 } else { 1_500 };
+            let Ok(Ok(Some(response))) = timeout(Duration::from_millis(idle_ms), stream.message()).await
+            else {
                 break;
             };
             if response.canceled {
                 break;
             }
+
             let header = response.header.into();
             let events = response.events;
             self.told.fetch_max(events.last().map_or(0, revision), Ordering::Relaxed);
-            piece.deliveries.push(Delivery { at: self.recorder.now(), header, events });
+            segment.deliveries.push(Delivery { at: self.recorder.now(), header, events });
         }
-        Some(piece)
+        Some(segment)
     }
 }
 
@@ -302,10 +316,12 @@ pub async fn open(endpoint: &str, from: &Bytes, to: &Bytes, start: i64) -> Optio
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
     let mut client = WatchClient::new(connect(endpoint).await?).max_decoding_message_size(usize::MAX);
     // The request stream stays open, because its end would end the watch.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let mut stream = client.watch(requests).await.ok()?.into_inner();
+
     let first = stream.message().await.ok()??;
     (first.created && !first.canceled).then_some(stream)
 }

@@ -13,9 +13,9 @@ mod check;
 mod chronicle;
 mod cluster;
 mod fault;
+mod fencing;
 mod health;
 mod history;
-mod honest;
 mod load;
 mod network;
 mod planted;
@@ -42,32 +42,35 @@ async fn guarantees_hold_when_members_are_killed_or_paused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
-async fn a_cluster_keeps_its_promises_through_faults() {
+async fn guarantees_hold_under_all_faults() {
     run_campaigns(|_| true).await;
 }
 
 async fn run_campaigns(selected: fn(Fault) -> bool) {
-    let _alone = ONE_AT_A_TIME.lock().await;
+    let _exclusive = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
     let sizes = sizes();
-    let time = time();
+    let duration = time();
     eprintln!("TENURE_SEED={seed} TENURE_MEMBERS={sizes:?}");
-    let began = Instant::now();
-    let mut broken = 0;
-    let mut done = 0;
+
+    let started = Instant::now();
+    let mut findings = 0;
+    let mut episodes = 0;
     for (number, members) in sizes.iter().copied().cycle().enumerate() {
-        if number >= sizes.len() && began.elapsed() >= time {
+        if number >= sizes.len() && started.elapsed() >= duration {
             break;
         }
+
         let seed = seed.wrapping_add(number as u64);
         let plan = plan(members, seed, selected);
         eprintln!("campaign {number}: {members} members, seed {seed}");
         let report = campaign::run(&plan).await;
-        done += report.done;
-        broken += tell(&report);
+        episodes += report.done;
+        findings += tell(&report);
     }
-    eprintln!("{done} episodes, {broken} findings");
-    assert_eq!(broken, 0, "the cluster broke its promises; see above. TENURE_SEED={seed}");
+
+    eprintln!("{episodes} episodes, {findings} findings");
+    assert_eq!(findings, 0, "guarantees were violated; see above. TENURE_SEED={seed}");
 }
 
 /// Returns the minimum duration of the test from `TENURE_SECONDS`. Once every cluster size has had
@@ -98,10 +101,11 @@ fn plan(members: usize, seed: u64, selected: fn(Fault) -> bool) -> Plan {
         faults.retain(|fault| selected(*fault) && fault.applies_to(members));
         faults.shuffle(&mut StdRng::seed_from_u64(seed));
     }
-    let design =
+
+    let config =
         Design { program: Launch::program_under_test(), members, guests: 0, environment: Vec::new() };
-    let lasting = Duration::from_millis(if tenure_harness::long() { 6_000 } else { 3_000 });
-    Plan { design, seed, faults, lasting }
+    let duration = Duration::from_millis(if tenure_harness::long() { 6_000 } else { 3_000 });
+    Plan { design: config, seed, faults, lasting: duration }
 }
 
 /// One fault of each family, for everyday runs.
@@ -120,7 +124,8 @@ const SHORT: &[Fault] = &[
 
 fn named(name: &str) -> Fault {
     let known = fault::ALL.iter().find(|fault| format!("{fault:?}") == name);
-    *known.unwrap_or_else(|| panic!("TENURE_FAULTS names {name}; there are {:?}", fault::ALL))
+    *known
+        .unwrap_or_else(|| panic!("unknown fault {name} in TENURE_FAULTS; expected one of {:?}", fault::ALL))
 }
 
 /// Prints the findings and returns their number.

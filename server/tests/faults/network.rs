@@ -41,16 +41,17 @@ impl Network {
     /// Returns the reason if this machine does not support it.
     pub fn new(members: usize) -> Result<Network, String> {
         for tool in ["ip", "nft", "tc"] {
-            let known = Command::new(tool).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
-            known.map_err(|error| format!("{tool}: {error}"))?;
+            let status = Command::new(tool).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
+            status.map_err(|error| format!("{tool}: {error}"))?;
         }
         clear_leftovers();
+
         let id = std::process::id();
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
-        let block = [10, 64 + (id % 128) as u8, number as u8];
+        let subnet = [10, 64 + (id % 128) as u8, number as u8];
         let mut network = Network {
             name: format!("tf{id}x{number}"),
-            block,
+            block: subnet,
             members,
             ways: BTreeMap::new(),
             delays: false,
@@ -66,26 +67,28 @@ impl Network {
         run("ip", &["link", "add", &bridge, "type", "bridge"])?;
         run("ip", &["address", "add", &format!("{a}.{b}.{c}.254/24"), "dev", &bridge])?;
         run("ip", &["link", "set", &bridge, "up"])?;
+
         for member in 0..self.members {
-            let space = self.space(member);
+            let namespace = self.space(member);
             let outer = format!("{}o{member}", self.name);
             let address = format!("{}/24", self.address(member));
-            run("ip", &["netns", "add", &space])?;
-            run("ip", &["link", "add", &outer, "type", "veth", "peer", "name", "eth0", "netns", &space])?;
+            run("ip", &["netns", "add", &namespace])?;
+            run("ip", &["link", "add", &outer, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
             run("ip", &["link", "set", &outer, "master", &bridge, "up"])?;
-            run("ip", &["-n", &space, "link", "set", "lo", "up"])?;
-            run("ip", &["-n", &space, "address", "add", &address, "dev", "eth0"])?;
-            run("ip", &["-n", &space, "link", "set", "eth0", "up"])?;
+            run("ip", &["-n", &namespace, "link", "set", "lo", "up"])?;
+            run("ip", &["-n", &namespace, "address", "add", &address, "dev", "eth0"])?;
+            run("ip", &["-n", &namespace, "link", "set", "eth0", "up"])?;
             self.rule(member)?;
         }
         Ok(())
     }
 
     fn try_netem(&self) -> bool {
-        let space = self.space(0);
-        let made = run("tc", &["-n", &space, "qdisc", "add", "dev", "eth0", "root", "netem", "delay", "1ms"]);
-        let _ = run("tc", &["-n", &space, "qdisc", "del", "dev", "eth0", "root"]);
-        made.is_ok()
+        let namespace = self.space(0);
+        let result =
+            run("tc", &["-n", &namespace, "qdisc", "add", "dev", "eth0", "root", "netem", "delay", "1ms"]);
+        let _ = run("tc", &["-n", &namespace, "qdisc", "del", "dev", "eth0", "root"]);
+        result.is_ok()
     }
 
     fn bridge(&self) -> String {
@@ -102,26 +105,26 @@ impl Network {
     }
 
     /// Sets the treatment of packets from `from` to `to`.
-    pub fn set(&mut self, from: usize, to: usize, way: Way) {
-        self.ways.insert((from, to), way);
-        self.rule(to).expect("the rules were taken before");
+    pub fn set(&mut self, from: usize, to: usize, fault: Way) {
+        self.ways.insert((from, to), fault);
+        self.rule(to).expect("nft accepts the rules");
     }
 
     /// Drops all packets between two members, in both directions.
-    pub fn cut(&mut self, one: usize, other: usize) {
-        self.set(one, other, Way::Cut);
-        self.set(other, one, Way::Cut);
+    pub fn cut(&mut self, first: usize, second: usize) {
+        self.set(first, second, Way::Cut);
+        self.set(second, first, Way::Cut);
     }
 
     /// Slows everything that a member sends: by tens of milliseconds of delay if the kernel
     /// supports it, otherwise by a narrow link with a long queue.
     pub fn slow(&self, member: usize) {
-        let space = self.space(member);
+        let namespace = self.space(member);
         let delay = ["netem", "delay", "60ms", "30ms"];
         let narrow = ["tbf", "rate", "1mbit", "burst", "4kb", "latency", "400ms"];
-        let how: &[&str] = if self.delays { &delay } else { &narrow };
-        let arguments = [&["-n", &space, "qdisc", "replace", "dev", "eth0", "root"], how].concat();
-        run("tc", &arguments).expect("the kernel took it before, or always has it");
+        let qdisc: &[&str] = if self.delays { &delay } else { &narrow };
+        let arguments = [&["-n", &namespace, "qdisc", "replace", "dev", "eth0", "root"], qdisc].concat();
+        run("tc", &arguments).expect("the kernel supports this qdisc");
     }
 
     /// Removes all disturbances.
@@ -129,8 +132,9 @@ impl Network {
         let touched: std::collections::BTreeSet<usize> = self.ways.keys().map(|(_, to)| *to).collect();
         self.ways.clear();
         for member in touched {
-            self.rule(member).expect("the rules were taken before");
+            self.rule(member).expect("nft accepts the rules");
         }
+
         for member in 0..self.members {
             // An error means that there was nothing to remove.
             let _ = run("tc", &["-n", &self.space(member), "qdisc", "del", "dev", "eth0", "root"]);
@@ -143,18 +147,19 @@ impl Network {
             "table inet faults\ndelete table inet faults\ntable inet faults {\n chain arriving {\n  \
              type filter hook input priority 0;\n",
         );
-        for ((from, _), way) in self.ways.iter().filter(|((_, receiver), _)| *receiver == to) {
+        for ((from, _), fault) in self.ways.iter().filter(|((_, receiver), _)| *receiver == to) {
             let address = self.address(*from);
-            let chance = match way {
+            let condition = match fault {
                 Way::Cut => String::new(),
                 Way::Lossy(percent) => format!("numgen random mod 100 < {percent} "),
             };
-            writeln!(rules, "  ip saddr {address} {chance}drop").expect("memory takes everything");
+            writeln!(rules, "  ip saddr {address} {condition}drop").expect("writing to a string cannot fail");
         }
         rules.push_str(" }\n}\n");
-        let space = self.space(to);
+
+        let namespace = self.space(to);
         let mut child = Command::new("ip")
-            .args(["netns", "exec", &space, "nft", "-f", "-"])
+            .args(["netns", "exec", &namespace, "nft", "-f", "-"])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -165,6 +170,7 @@ impl Network {
             let mut stdin = child.stdin.take().expect("piped above");
             stdin.write_all(rules.as_bytes()).map_err(|error| format!("nft: {error}"))?;
         }
+
         let output = child.wait_with_output().map_err(|error| format!("nft: {error}"))?;
         if output.status.success() { Ok(()) } else { Err(format!("nft: {}", text(&output.stderr))) }
     }
@@ -199,25 +205,30 @@ fn text(bytes: &[u8]) -> String {
 
 /// Removes namespaces and bridges left behind by runs of this test whose process is gone.
 fn clear_leftovers() {
-    let dead = |name: &str| {
+    let is_orphaned = |name: &str| {
         let id = name.strip_prefix("tf").and_then(|rest| rest.split('x').next());
         let id = id.filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()));
         id.is_some_and(|id| !Path::new("/proc").join(id).exists())
     };
-    let spaces = run("ip", &["netns", "list"]).unwrap_or_default();
-    for space in spaces.lines().filter_map(|line| line.split_whitespace().next()).filter(|name| dead(name)) {
-        remove_space(space);
+
+    let namespaces = run("ip", &["netns", "list"]).unwrap_or_default();
+    for namespace in
+        namespaces.lines().filter_map(|line| line.split_whitespace().next()).filter(|name| is_orphaned(name))
+    {
+        remove_space(namespace);
     }
+
     let bridges = run("ip", &["-o", "link", "show", "type", "bridge"]).unwrap_or_default();
-    for bridge in bridges.lines().filter_map(|line| line.split(": ").nth(1)).filter(|name| dead(name)) {
+    for bridge in bridges.lines().filter_map(|line| line.split(": ").nth(1)).filter(|name| is_orphaned(name))
+    {
         let _ = run("ip", &["link", "del", bridge]);
     }
 }
 
 /// Kills the processes that still run in a namespace, then removes it.
-fn remove_space(space: &str) {
-    for id in run("ip", &["netns", "pids", space]).unwrap_or_default().split_whitespace() {
+fn remove_space(namespace: &str) {
+    for id in run("ip", &["netns", "pids", namespace]).unwrap_or_default().split_whitespace() {
         let _ = run("kill", &["-KILL", id]);
     }
-    let _ = run("ip", &["netns", "del", space]);
+    let _ = run("ip", &["netns", "del", namespace]);
 }

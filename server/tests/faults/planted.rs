@@ -17,65 +17,69 @@ const ATTEMPTS: u64 = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
-async fn a_planted_acknowledgement_before_the_disk_is_found() {
+async fn acknowledgement_before_fsync_is_detected() {
     must_be_found("AcknowledgeEarly", 1, &[Fault::KillAll, Fault::KillAll], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
-async fn a_planted_loss_of_events_is_found() {
+async fn dropped_watch_events_are_detected() {
     must_be_found("DropEvents", 1, &[], &[Law::Watch]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
-async fn a_planted_read_of_what_is_here_is_found() {
+async fn read_without_leadership_proof_is_detected() {
     must_be_found("ReadLocally", 3, &[Fault::CutLeader], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
-async fn a_planted_renewal_without_proof_is_found() {
+async fn renewal_without_leadership_proof_is_detected() {
     must_be_found("RenewUnproven", 3, &[Fault::CutLeader, Fault::PauseLeader], &[Law::Lease]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
-async fn a_planted_repetition_of_proposals_is_found() {
+async fn proposal_applied_twice_is_detected() {
     must_be_found("ApplyTwice", 3, &[], &[Law::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
-async fn repeated_proposals_do_no_harm() {
-    let _alone = ONE_AT_A_TIME.lock().await;
+async fn proposal_sent_twice_is_applied_once() {
+    let _exclusive = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
-    let design = planted("SendTwice", 3);
+    let config = planted("SendTwice", 3);
     let faults = vec![Fault::KillLeader, Fault::KillMajority];
-    let report = run(&Plan { design, seed, faults, lasting: Duration::from_secs(4) }).await;
+
+    let report = run(&Plan { design: config, seed, faults, lasting: Duration::from_secs(4) }).await;
     assert_eq!(report.done, 2);
     assert_eq!(tell(&report), 0, "TENURE_SEED={seed}");
 }
 
-async fn must_be_found(bug: &str, members: usize, faults: &[Fault], laws: &[Law]) {
-    let _alone = ONE_AT_A_TIME.lock().await;
-    let design = planted(bug, members);
+async fn must_be_found(bug: &str, members: usize, faults: &[Fault], guarantees: &[Law]) {
+    let _exclusive = ONE_AT_A_TIME.lock().await;
+    let config = planted(bug, members);
     let seed = tenure_harness::seed();
+
     for attempt in 0..ATTEMPTS {
         let seed = seed.wrapping_add(attempt);
         eprintln!("{bug} planted in {members} members, seed {seed}");
         // A lease lives at most 4 s, plus an election and the extension that follows it.
-        let lasting = Duration::from_secs(if bug == "RenewUnproven" { 8 } else { 4 });
-        let report = run(&Plan { design: design.clone(), seed, faults: faults.to_vec(), lasting }).await;
+        let duration = Duration::from_secs(if bug == "RenewUnproven" { 8 } else { 4 });
+        let report =
+            run(&Plan { design: config.clone(), seed, faults: faults.to_vec(), lasting: duration }).await;
+
         let verdict = report.verdict;
         for finding in verdict.findings.iter().take(3) {
             eprintln!("  found {finding}");
         }
-        if laws.iter().any(|law| verdict.breaks(*law)) {
+        if guarantees.iter().any(|guarantee| verdict.breaks(*guarantee)) {
             return;
         }
     }
-    panic!("{bug} was planted, and no judge noticed in {ATTEMPTS} attempts");
+    panic!("no checker detected {bug} in {ATTEMPTS} attempts");
 }
 
 fn planted(bug: &str, members: usize) -> Design {
@@ -90,7 +94,9 @@ fn planted(bug: &str, members: usize) -> Design {
 /// Builds the server with planted bugs next to the normal one, reusing most of its build. With
 /// `--package`, the dependencies would get other features and be compiled again.
 fn build() -> PathBuf {
-    let built = std::path::Path::new(env!("CARGO_BIN_EXE_tenured")).parent().expect("it lies in a directory");
+    let profile_dir = std::path::Path::new(env!("CARGO_BIN_EXE_tenured"))
+        .parent()
+        .expect("the binary has a parent directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
 
     // Cargo sets these variables for tests, and the build script of `ring` watches them. Passing
@@ -106,9 +112,9 @@ fn build() -> PathBuf {
         .args(["build", "--locked", "--quiet", "--workspace", "--features", "tenured/planted"])
         .args(["--example", "tenured-planted"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .env("CARGO_TARGET_DIR", built.parent().expect("profiles lie in the target directory"))
+        .env("CARGO_TARGET_DIR", profile_dir.parent().expect("profiles lie in the target directory"))
         .status()
         .expect("cargo runs this test");
     assert!(status.success(), "the server with planted bugs cannot be built");
-    built.join("examples/tenured-planted")
+    profile_dir.join("examples/tenured-planted")
 }

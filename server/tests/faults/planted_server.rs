@@ -10,21 +10,23 @@ use tenured::{logging, serve};
 fn main() -> ExitCode {
     let config = match config::read(std::env::args_os().skip(1), std::env::vars_os()) {
         Ok(Invocation::Run { config, .. }) => config,
-        Ok(Invocation::Print(text)) => return end(&text),
-        Ok(Invocation::Check(_)) => return end(&"it only serves"),
-        Err(error) => return end(&error),
+        Ok(Invocation::Print(text)) => return fail(&text),
+        Ok(Invocation::Check(_)) => return fail(&"checking the configuration is not supported"),
+        Err(error) => return fail(&error),
     };
+
     if let Err(error) = logging::start(&config.log) {
-        return end(&error);
+        return fail(&error);
     }
+
     match serve::run(*config, &Supervisor::default()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => end(&error),
+        Err(error) => fail(&error),
     }
 }
 
-fn end(why: &dyn std::fmt::Display) -> ExitCode {
+fn fail(reason: &dyn std::fmt::Display) -> ExitCode {
     use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "tenured-planted: {why}");
+    let _ = writeln!(std::io::stderr(), "tenured-planted: {reason}");
     ExitCode::FAILURE
 }

@@ -22,9 +22,9 @@ pub async fn all_serve(cluster: &mut Cluster) -> Result<i64, Finding> {
     let deadline = Instant::now() + RECOVERY_BOUND;
     let mut highest = 0;
     for (number, member) in cluster.members.iter_mut().enumerate() {
-        let revision = serves(member, deadline).await.map_err(|why| Finding {
+        let revision = serves(member, deadline).await.map_err(|reason| Finding {
             law: Law::Recovery,
-            what: format!("member {number} {why}, all faults being over"),
+            what: format!("member {number} {reason} after all faults had ended"),
         })?;
         highest = highest.max(revision);
     }
@@ -41,12 +41,14 @@ async fn serves(member: &mut Member, deadline: Instant) -> Result<i64, String> {
         if let Some(revision) = read(&member.endpoint).await {
             return Ok(revision);
         }
+
         if !member.is_running() {
             if !member.may_end {
-                return Err("ended by itself".to_owned());
+                return Err("exited unexpectedly".to_owned());
             }
             member.begin();
         }
+
         if Instant::now() > deadline {
             return Err(format!("did not serve within {RECOVERY_BOUND:?}"));
         }
@@ -57,31 +59,32 @@ async fn serves(member: &mut Member, deadline: Instant) -> Result<i64, String> {
 async fn read(endpoint: &str) -> Option<i64> {
     let mut client = KvClient::new(connect(endpoint).await?);
     let request = RangeRequest { key: Bytes::from_static(b"nothing"), ..RangeRequest::default() };
-    let told = timeout(ANSWER_BOUND, client.range(request)).await;
-    Some(told.ok()?.ok()?.into_inner().header?.revision)
+    let result = timeout(ANSWER_BOUND, client.range(request)).await;
+    Some(result.ok()?.ok()?.into_inner().header?.revision)
 }
 
 async fn status(endpoint: &str) -> Option<StatusResponse> {
     let mut client = MaintenanceClient::new(connect(endpoint).await?);
-    let told = timeout(ANSWER_BOUND, client.status(StatusRequest {})).await;
-    Some(told.ok()?.ok()?.into_inner())
+    let result = timeout(ANSWER_BOUND, client.status(StatusRequest {})).await;
+    Some(result.ok()?.ok()?.into_inner())
 }
 
 /// Returns the number of the leader, according to the member with the highest term.
 pub async fn leader(endpoints: &[String]) -> Option<usize> {
     let deadline = Instant::now() + RECOVERY_BOUND;
     while Instant::now() < deadline {
-        let mut told = Vec::new();
+        let mut statuses = Vec::new();
         for endpoint in endpoints {
-            told.push(status(endpoint).await);
+            statuses.push(status(endpoint).await);
         }
-        let newest = told.iter().flatten().max_by_key(|status| status.raft_term);
+
+        let newest = statuses.iter().flatten().max_by_key(|status| status.raft_term);
         let leader = newest.map_or(0, |status| status.leader);
         let is_leader = |status: &Option<StatusResponse>| {
             let header = status.as_ref().and_then(|status| status.header.as_ref());
             header.is_some_and(|header| header.member_id == leader && leader != 0)
         };
-        if let Some(number) = told.iter().position(is_leader) {
+        if let Some(number) = statuses.iter().position(is_leader) {
             return Some(number);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

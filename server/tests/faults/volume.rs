@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::network::run;
 
-/// Room for the log's segments and the store. The file is sparse and only takes the space in use.
+/// Space for the log's segments and the store. The file is sparse and only takes the space in use.
 const SIZE: &str = "384M";
 
 pub struct Volume {
@@ -19,14 +19,15 @@ impl Volume {
     /// Returns the reason if this machine does not support it.
     pub fn new(home: &Path) -> Result<Volume, String> {
         let image = home.join("disk.image");
-        let at = home.join("disk");
+        let mount_point = home.join("disk");
         let image = plain(&image);
-        let mount = plain(&at);
-        std::fs::create_dir(&at).map_err(|error| format!("{mount}: {error}"))?;
+        let mount = plain(&mount_point);
+
+        std::fs::create_dir(&mount_point).map_err(|error| format!("{mount}: {error}"))?;
         run("truncate", &["-s", SIZE, &image])?;
         run("mkfs.ext4", &["-q", "-F", "-E", "lazy_itable_init=1", "-m", "0", &image])?;
         run("mount", &["-o", "loop,noatime", &image, &mount])?;
-        Ok(Volume { filler: at.join("filler"), at })
+        Ok(Volume { filler: mount_point.join("filler"), at: mount_point })
     }
 
     pub fn path(&self) -> &Path {
@@ -36,18 +37,19 @@ impl Volume {
     /// Uses up all free space. Files keep the space that was allocated to them before.
     pub fn fill(&self) {
         let free = run("stat", &["-f", "-c", "%a %S", &plain(&self.at)]).expect("it is mounted");
-        let (blocks, size) = free.split_once(' ').expect("two numbers were asked for");
+        let (blocks, size) = free.split_once(' ').expect("stat prints two numbers");
         let bytes = blocks.parse::<u64>().unwrap_or(0) * size.parse::<u64>().unwrap_or(0);
+
         // The file system needs some of the space for metadata, so allocation continues in ever
         // smaller pieces until even the smallest fails.
-        let mut piece = bytes;
+        let mut chunk = bytes;
         let mut length = 0;
-        while piece >= 4096 {
-            let from = length.to_string();
-            let more = piece.to_string();
-            match run("fallocate", &["-o", &from, "-l", &more, &plain(&self.filler)]) {
-                Ok(_) => length += piece,
-                Err(_) => piece /= 2,
+        while chunk >= 4096 {
+            let offset = length.to_string();
+            let chunk_size = chunk.to_string();
+            match run("fallocate", &["-o", &offset, "-l", &chunk_size, &plain(&self.filler)]) {
+                Ok(_) => length += chunk,
+                Err(_) => chunk /= 2,
             }
         }
     }
@@ -70,10 +72,10 @@ impl Volume {
 impl Drop for Volume {
     fn drop(&mut self) {
         self.thaw();
-        let at = plain(&self.at);
+        let mount_point = plain(&self.at);
         // A process that was just killed may still hold the file system for a moment.
-        if run("umount", &[&at]).is_err() {
-            let _ = run("umount", &["--lazy", &at]);
+        if run("umount", &[&mount_point]).is_err() {
+            let _ = run("umount", &["--lazy", &mount_point]);
         }
     }
 }

@@ -40,7 +40,7 @@ impl Audit {
 
     pub async fn run(&mut self, endpoint: &str, journal: &Journal, watchers: &mut [Watcher]) -> Found {
         let mut entries = std::mem::take(&mut *journal.entries());
-        let mut found = Found {
+        let mut stats = Found {
             acknowledged: entries.acknowledged.len(),
             unanswered: entries.unanswered.len(),
             matched: 0,
@@ -48,6 +48,7 @@ impl Audit {
             leases: 0,
             revision: 0,
         };
+
         let (revision, pairs) = everything(endpoint, 0).await;
         let history = history(endpoint, self.revision, revision).await;
         let middle = self.revision + (revision - self.revision) / 2;
@@ -57,23 +58,27 @@ impl Audit {
         for read in entries.reads.drain(..) {
             reads.entry(read.revision).or_default().push(read);
         }
+
+        // Replay the history on the model, and check each read at its revision.
         self.check_reads(reads.remove(&self.revision));
-        for (at, events) in &history {
-            assert_eq!(*at, self.revision + 1, "a revision is missing");
-            found.matched += usize::from(self.explain(&mut entries, *at, events));
+        for (change_revision, events) in &history {
+            assert_eq!(*change_revision, self.revision + 1, "a revision is missing");
+            stats.matched += usize::from(self.explain(&mut entries, *change_revision, events));
             model::apply(&mut self.pairs, events);
-            self.revision = *at;
-            self.check_reads(reads.remove(at));
-            if *at == middle {
+            self.revision = *change_revision;
+            self.check_reads(reads.remove(change_revision));
+            if *change_revision == middle {
                 middle_pairs = self.pairs.clone();
             }
         }
         assert!(entries.acknowledged.is_empty(), "acknowledged and lost: {:?}", entries.acknowledged);
-        assert!(reads.is_empty(), "reads of revisions that are not there: {:?}", reads.keys());
+        assert!(reads.is_empty(), "reads at missing revisions: {:?}", reads.keys());
+
+        // The server's keys must match the model, both now and at a past revision.
         assert_eq!(
             self.pairs.values().collect::<Vec<_>>(),
             pairs.iter().collect::<Vec<_>>(),
-            "the pairs as they are now"
+            "the current keys"
         );
         let (_, pairs) = everything(endpoint, middle).await;
         assert_eq!(
@@ -81,13 +86,15 @@ impl Audit {
             pairs.iter().collect::<Vec<_>>(),
             "as of revision {middle}"
         );
+
         for watcher in watchers {
             watcher.must_have_seen(&history).await;
         }
         self.check_leases(endpoint, entries).await;
-        found.leases = self.leases.len();
-        found.revision = self.revision;
-        found
+
+        stats.leases = self.leases.len();
+        stats.revision = self.revision;
+        stats
     }
 
     /// Compacts the history up to the last audited revision, which all watchers have seen. The next
@@ -116,6 +123,7 @@ impl Audit {
             );
             return false;
         }
+
         // The response to a revoke does not contain the revision at which it happened. The same
         // revoke cannot match twice, because it leaves no keys.
         if let Some(lease) = self.lease_of_first(&events)
@@ -124,15 +132,16 @@ impl Audit {
         {
             return true;
         }
-        let whose = entries.unanswered.iter().position(|write| write.events(&self.pairs, revision) == events);
-        let Some(whose) = whose else {
+
+        let index = entries.unanswered.iter().position(|write| write.events(&self.pairs, revision) == events);
+        let Some(index) = index else {
             panic!(
-                "revision {revision} holds what nobody asked for: {events:?}\nthe next acknowledged: {:?}\nunanswered: {:?}",
+                "revision {revision} matches no request: {events:?}\nthe next acknowledged: {:?}\nunanswered: {:?}",
                 entries.acknowledged.iter().next(),
                 entries.unanswered
             );
         };
-        entries.unanswered.swap_remove(whose);
+        entries.unanswered.swap_remove(index);
         true
     }
 
@@ -152,14 +161,8 @@ impl Audit {
 
     fn check_reads(&self, reads: Option<Vec<Read>>) {
         for read in reads.into_iter().flatten() {
-            let truth = self.pairs.get(&read.key);
-            assert_eq!(
-                read.pair.as_ref(),
-                truth,
-                "what was read of {:?} at revision {}",
-                read.key,
-                read.revision
-            );
+            let expected = self.pairs.get(&read.key);
+            assert_eq!(read.pair.as_ref(), expected, "read of {:?} at revision {}", read.key, read.revision);
         }
     }
 
@@ -170,35 +173,46 @@ impl Audit {
 
         let mut certain = std::mem::take(&mut self.leases);
         certain.extend(entries.granted);
-        let mut perhaps = entries.granted_perhaps;
+        let mut uncertain = entries.granted_perhaps;
         certain.retain(|lease, _| !entries.revoked.contains(lease));
         for lease in &entries.revoked_perhaps {
-            perhaps.extend(certain.remove_entry(lease));
+            uncertain.extend(certain.remove_entry(lease));
         }
         let lost: Vec<_> = certain.keys().filter(|lease| !listed.contains(lease)).collect();
         assert!(lost.is_empty(), "acknowledged and lost leases: {lost:?}");
-        let mut unasked = 0;
+
+        let mut unknown_leases = 0;
         for lease in listed {
-            let known = certain.get(&lease).or(perhaps.get(&lease)).copied();
-            unasked += usize::from(known.is_none());
+            let expected_ttl = certain.get(&lease).or(uncertain.get(&lease)).copied();
+            unknown_leases += usize::from(expected_ttl.is_none());
+
             let request = LeaseTimeToLiveRequest { id: lease, keys: true };
-            let told = client.lease_time_to_live(request).await.expect("a lease's time").into_inner();
-            assert_eq!(told.granted_ttl, known.unwrap_or(told.granted_ttl), "the TTL of lease {lease}");
-            assert!(
-                (1..=told.granted_ttl).contains(&told.ttl),
-                "lease {lease} has {} s of {}",
-                told.ttl,
-                told.granted_ttl
+            let info = client.lease_time_to_live(request).await.expect("a lease's time").into_inner();
+            assert_eq!(
+                info.granted_ttl,
+                expected_ttl.unwrap_or(info.granted_ttl),
+                "the TTL of lease {lease}"
             );
-            let mut keys = told.keys;
+            assert!(
+                (1..=info.granted_ttl).contains(&info.ttl),
+                "lease {lease} has {} s of {}",
+                info.ttl,
+                info.granted_ttl
+            );
+
+            let mut keys = info.keys;
             keys.sort();
             assert_eq!(keys, self.keys_on(lease), "the keys of lease {lease}");
-            self.leases.insert(lease, told.granted_ttl);
+            self.leases.insert(lease, info.granted_ttl);
         }
-        assert!(unasked <= entries.granted_perhaps_somehow, "{unasked} leases that nobody asked for");
+
+        assert!(
+            unknown_leases <= entries.granted_perhaps_somehow,
+            "{unknown_leases} leases match no request"
+        );
         let orphan =
             self.pairs.values().find(|pair| pair.lease != 0 && !self.leases.contains_key(&pair.lease));
-        assert_eq!(orphan, None, "a pair on a lease that is not there");
+        assert_eq!(orphan, None, "a key is attached to a missing lease");
     }
 
     fn keys_on(&self, lease: i64) -> Vec<Bytes> {
@@ -232,11 +246,12 @@ async fn history(endpoint: &str, from: i64, to: i64) -> Vec<Change> {
     let mut history: Vec<Change> = Vec::new();
     let mut last = from;
     let mut stream = watcher::open(endpoint, b"\0", b"\0", from + 1).await;
+
     while last < to {
         let response = tokio::time::timeout(BOUND, stream.message()).await;
         let response =
-            response.unwrap_or_else(|_| panic!("the history after {last} never came, and {to} is its end"));
-        let response = response.expect("the server lives").expect("a watch does not end");
+            response.unwrap_or_else(|_| panic!("timed out reading the history from {last} to {to}"));
+        let response = response.expect("the server is running").expect("a watch does not end");
         history.extend(watcher::changes(response, last));
         last = history.last().map_or(last, |(revision, _)| *revision);
     }

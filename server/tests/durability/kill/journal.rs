@@ -41,8 +41,11 @@ impl Journal {
     }
 
     pub fn acknowledge(&self, revision: i64, write: Write) {
-        let before = self.entries().acknowledged.insert(revision, write.clone());
-        assert!(before.is_none(), "revision {revision} was given to two writes: {before:?} and {write:?}");
+        let previous = self.entries().acknowledged.insert(revision, write.clone());
+        assert!(
+            previous.is_none(),
+            "revision {revision} was given to two writes: {previous:?} and {write:?}"
+        );
     }
 
     pub fn leave_unanswered(&self, write: Write) {

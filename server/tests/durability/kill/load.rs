@@ -45,31 +45,31 @@ impl Worker {
     }
 
     pub async fn work(mut self, endpoint: String, journal: Arc<Journal>) -> Worker {
-        let endpoint = Endpoint::from_shared(endpoint).expect("our own endpoint");
+        let endpoint = Endpoint::from_shared(endpoint).expect("the endpoint is a valid URL");
         // The server may be killed before the first connection.
         if let Ok(channel) = endpoint.connect().await {
-            let mut desk =
+            let mut client =
                 Desk { kv: KvClient::new(channel.clone()), lease: LeaseClient::new(channel), journal };
-            while self.one(&mut desk).await.is_ok() {}
+            while self.one(&mut client).await.is_ok() {}
         }
         self
     }
 
-    async fn one(&mut self, desk: &mut Desk) -> Result<(), Gone> {
+    async fn one(&mut self, client: &mut Desk) -> Result<(), Gone> {
         match self.chance.random_range(0..100) {
             0..40 => {
                 let write = self.put();
-                desk.put(write).await
+                client.put(write).await
             }
-            40..50 => desk.delete(self.shared_key(), Bytes::new()).await,
+            40..50 => client.delete(self.shared_key(), Bytes::new()).await,
             50..55 => {
-                let mine = self.number;
-                desk.delete(format!("own/{mine}/").into(), format!("own/{mine}0").into()).await
+                let worker = self.number;
+                client.delete(format!("own/{worker}/").into(), format!("own/{worker}0").into()).await
             }
-            55..75 => self.txn(desk).await,
-            75..85 => desk.read(self.shared_key()).await.map(drop),
-            85..95 => self.grant(desk).await,
-            _ => self.revoke(desk).await,
+            55..75 => self.txn(client).await,
+            75..85 => client.read(self.shared_key()).await.map(drop),
+            85..95 => self.grant(client).await,
+            _ => self.revoke(client).await,
         }
     }
 
@@ -84,7 +84,8 @@ impl Worker {
     fn value(&mut self) -> Bytes {
         self.writes += 1;
         let mut value = format!("{}:{}:", self.number, self.writes).into_bytes();
-        let mark = value.len();
+        let prefix_len = value.len();
+
         // Long values span many pages of a file. They are random, so that they cannot be
         // compressed.
         let size = match self.chance.random_range(0..100) {
@@ -92,8 +93,9 @@ impl Worker {
             1..20 => self.chance.random_range(0..40_000),
             _ => 0,
         };
-        value.resize(mark + size, 0);
-        self.chance.fill(&mut value[mark..]);
+
+        value.resize(prefix_len + size, 0);
+        self.chance.fill(&mut value[prefix_len..]);
         value.into()
     }
 
@@ -112,38 +114,41 @@ impl Worker {
     }
 
     /// Writes several keys in a transaction, whose condition another client may have invalidated.
-    async fn txn(&mut self, desk: &mut Desk) -> Result<(), Gone> {
+    async fn txn(&mut self, client: &mut Desk) -> Result<(), Gone> {
         let key = self.shared_key();
-        let unchanged_since = desk.read(key.clone()).await?;
+        let unchanged_since = client.read(key.clone()).await?;
+
         let pairs = self.chance.random_range(1..5);
         let first = self.chance.random_range(0..OWN_KEYS);
         let mut then = vec![Write::Put { key: key.clone(), value: self.value(), lease: self.some_lease() }];
         for next in 0..pairs {
-            let own = format!("own/{}/{:02}", self.number, (first + next) % OWN_KEYS).into();
-            then.push(Write::Put { key: own, value: self.value(), lease: self.some_lease() });
+            let private_key = format!("own/{}/{:02}", self.number, (first + next) % OWN_KEYS).into();
+            then.push(Write::Put { key: private_key, value: self.value(), lease: self.some_lease() });
         }
-        let gone = format!("own/{}/{:02}", self.number, (first + pairs) % OWN_KEYS).into();
-        then.push(Write::Delete { from: gone, to: Bytes::new() });
+        let deleted_key = format!("own/{}/{:02}", self.number, (first + pairs) % OWN_KEYS).into();
+        then.push(Write::Delete { from: deleted_key, to: Bytes::new() });
+
         let otherwise = vec![Write::Put { key: "shared/lost".into(), value: self.value(), lease: 0 }];
-        desk.txn(Write::Txn { key, unchanged_since, then, otherwise }).await
+        client.txn(Write::Txn { key, unchanged_since, then, otherwise }).await
     }
 
-    async fn grant(&mut self, desk: &mut Desk) -> Result<(), Gone> {
+    async fn grant(&mut self, client: &mut Desk) -> Result<(), Gone> {
         if self.leases.len() >= LEASES_HELD {
-            return self.revoke(desk).await;
+            return self.revoke(client).await;
         }
+
         let id = if self.chance.random_bool(0.5) { self.chance.random_range(1..i64::MAX) } else { 0 };
-        let lease = desk.grant(id, self.chance.random_range(3_000..9_000)).await?;
+        let lease = client.grant(id, self.chance.random_range(3_000..9_000)).await?;
         self.leases.push(lease);
-        desk.put(Write::Put { key: self.own_key(), value: self.value(), lease }).await
+        client.put(Write::Put { key: self.own_key(), value: self.value(), lease }).await
     }
 
-    async fn revoke(&mut self, desk: &mut Desk) -> Result<(), Gone> {
+    async fn revoke(&mut self, client: &mut Desk) -> Result<(), Gone> {
         if self.leases.is_empty() {
             return Ok(());
         }
         let lease = self.leases.swap_remove(self.chance.random_range(0..self.leases.len()));
-        desk.revoke(lease).await
+        client.revoke(lease).await
     }
 }
 
@@ -154,6 +159,7 @@ impl Desk {
             self.journal.leave_unanswered(write);
             return Err(Gone);
         };
+
         self.journal.acknowledge(revision(response.header), write);
         Ok(())
     }
@@ -165,6 +171,7 @@ impl Desk {
             self.journal.leave_unanswered(write);
             return Err(Gone);
         };
+
         if response.deleted > 0 {
             self.journal.acknowledge(revision(response.header), write);
         }
@@ -175,11 +182,13 @@ impl Desk {
         let Write::Txn { key, unchanged_since, then, otherwise } = &write else {
             panic!("not a txn: {write:?}")
         };
+
         let request = model::txn(key, *unchanged_since, then, otherwise);
         let Some(response) = answered(self.kv.txn(request).await) else {
             self.journal.leave_unanswered(write);
             return Err(Gone);
         };
+
         self.journal.acknowledge(revision(response.header), write);
         Ok(())
     }
@@ -188,10 +197,11 @@ impl Desk {
     async fn read(&mut self, key: Bytes) -> Result<i64, Gone> {
         let request = RangeRequest { key: key.clone(), ..Default::default() };
         let response = answered(self.kv.range(request).await).ok_or(Gone)?;
+
         let pair = response.kvs.into_iter().next();
-        let changed = pair.as_ref().map_or(0, |pair| pair.mod_revision);
+        let mod_revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
         self.journal.entries().reads.push(Read { revision: revision(response.header), key, pair });
-        Ok(changed)
+        Ok(mod_revision)
     }
 
     async fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, Gone> {
@@ -204,14 +214,16 @@ impl Desk {
             }
             return Err(Gone);
         };
-        assert!(id == 0 || response.id == id, "lease {id} was asked for and {} was granted", response.id);
-        let before = self.journal.entries().granted.insert(response.id, response.ttl);
-        assert!(before.is_none(), "lease {} was granted twice", response.id);
+
+        assert!(id == 0 || response.id == id, "requested lease {id}, got {}", response.id);
+        let previous = self.journal.entries().granted.insert(response.id, response.ttl);
+        assert!(previous.is_none(), "lease {} was granted twice", response.id);
         Ok(response.id)
     }
 
     async fn revoke(&mut self, lease: i64) -> Result<(), Gone> {
         let response = answered(self.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await);
+
         let mut entries = self.journal.entries();
         if response.is_none() {
             entries.revoked_perhaps.push(lease);
@@ -223,7 +235,7 @@ impl Desk {
 }
 
 fn revision(header: Option<ResponseHeader>) -> i64 {
-    header.expect("every answer to these calls has a header").revision
+    header.expect("the response has a header").revision
 }
 
 /// Returns the response, or `None` if the outcome is unknown. Panics on any other error, because
@@ -241,6 +253,6 @@ fn answered<T>(outcome: Result<Response<T>, Status>) -> Option<T> {
         {
             None
         }
-        Err(status) => panic!("refused: {status:?}"),
+        Err(status) => panic!("unexpected error: {status:?}"),
     }
 }

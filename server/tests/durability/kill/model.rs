@@ -44,12 +44,12 @@ impl Write {
     pub fn events(&self, pairs: &Pairs, revision: i64) -> Vec<Event> {
         match self {
             Write::Put { key, value, lease } => {
-                let before = pairs.get(key);
+                let previous = pairs.get(key);
                 let pair = KeyValue {
                     key: key.clone(),
-                    create_revision: before.map_or(revision, |before| before.create_revision),
+                    create_revision: previous.map_or(revision, |previous| previous.create_revision),
                     mod_revision: revision,
-                    version: before.map_or(0, |before| before.version) + 1,
+                    version: previous.map_or(0, |previous| previous.version) + 1,
                     value: value.clone(),
                     lease: *lease,
                 };
@@ -59,8 +59,8 @@ impl Write {
                 pairs.keys().filter(|key| covers(from, to, key)).map(|key| deleted(key, revision)).collect()
             }
             Write::Txn { key, unchanged_since, then, otherwise } => {
-                let stands = pairs.get(key).map_or(0, |pair| pair.mod_revision) == *unchanged_since;
-                let branch = if stands { then } else { otherwise };
+                let is_unchanged = pairs.get(key).map_or(0, |pair| pair.mod_revision) == *unchanged_since;
+                let branch = if is_unchanged { then } else { otherwise };
                 branch.iter().flat_map(|write| write.events(pairs, revision)).collect()
             }
             Write::Revoke { lease } => pairs
@@ -83,7 +83,7 @@ impl Write {
                 Write::Txn { key, unchanged_since, then, otherwise } => {
                     Request::RequestTxn(txn(key, *unchanged_since, then, otherwise))
                 }
-                Write::Revoke { .. } => panic!("a revoke is no part of a transaction"),
+                Write::Revoke { .. } => panic!("a transaction cannot contain a revoke"),
             }),
         }
     }
@@ -119,8 +119,8 @@ pub fn apply(pairs: &mut Pairs, events: &[Event]) {
 }
 
 fn deleted(key: &Bytes, revision: i64) -> Event {
-    let grave = KeyValue { key: key.clone(), mod_revision: revision, ..Default::default() };
-    Event { r#type: EventType::Delete.into(), kv: Some(grave), prev_kv: None }
+    let tombstone = KeyValue { key: key.clone(), mod_revision: revision, ..Default::default() };
+    Event { r#type: EventType::Delete.into(), kv: Some(tombstone), prev_kv: None }
 }
 
 /// Returns true if the key is in the range, in etcd's notation.

@@ -34,8 +34,8 @@ struct Seen {
 
 impl Watcher {
     pub fn new(from: &'static [u8], to: &'static [u8]) -> Watcher {
-        let seen = Seen { next: 1, changes: Vec::new() };
-        Watcher { from, to, seen: Arc::new(Mutex::new(seen)), following: None }
+        let received = Seen { next: 1, changes: Vec::new() };
+        Watcher { from, to, seen: Arc::new(Mutex::new(received)), following: None }
     }
 
     /// Resumes the watch unless it is already running.
@@ -43,48 +43,52 @@ impl Watcher {
         if self.following.is_some() {
             return;
         }
+
         let start = self.seen.lock().unwrap_or_else(PoisonError::into_inner).next;
         let stream = open(endpoint, self.from, self.to, start).await;
-        self.following = Some(tokio::spawn(follow(stream, self.seen.clone())));
+        self.following = Some(tokio::spawn(receive(stream, self.seen.clone())));
     }
 
     /// Waits until the watch has noticed that the server is gone.
     pub async fn lost(&mut self) {
-        if let Some(following) = self.following.take() {
-            let ended = tokio::time::timeout(BOUND, following).await.expect("a watch outlived its server");
-            ended.expect("a watch found a fault; see above");
+        if let Some(task) = self.following.take() {
+            let result = tokio::time::timeout(BOUND, task).await.expect("a watch outlived its server");
+            result.expect("a watch found a fault; see above");
         }
     }
 
     /// Checks that the events received since the last call are exactly those of `history` in this
     /// watch's range.
     pub async fn must_have_seen(&mut self, history: &[Change]) {
-        let told: Vec<Change> = history.iter().filter_map(|change| self.part(change)).collect();
-        let last = told.last().map_or(0, |(revision, _)| *revision);
+        let expected: Vec<Change> = history.iter().filter_map(|change| self.part(change)).collect();
+        let last = expected.last().map_or(0, |(revision, _)| *revision);
+
         let deadline = tokio::time::Instant::now() + BOUND;
         while self.seen.lock().unwrap_or_else(PoisonError::into_inner).next <= last {
-            let following = self.following.as_ref().expect("it follows while it is asked");
-            assert!(!following.is_finished(), "the watch of {:?} ended by itself", self.from.escape_ascii());
-            assert!(tokio::time::Instant::now() < deadline, "the watch never came to revision {last}");
+            let task = self.following.as_ref().expect("the watch is running");
+            assert!(!task.is_finished(), "the watch of {:?} ended unexpectedly", self.from.escape_ascii());
+            assert!(tokio::time::Instant::now() < deadline, "the watch did not reach revision {last}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let seen = {
-            let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let received = {
+            let mut received = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
             // There are no more events in range up to this point. The watch must not resume from
             // before it, because the history may be compacted.
-            seen.next = seen.next.max(history.last().map_or(0, |(revision, _)| revision + 1));
-            std::mem::take(&mut seen.changes)
+            received.next = received.next.max(history.last().map_or(0, |(revision, _)| revision + 1));
+            std::mem::take(&mut received.changes)
         };
-        for (seen, told) in seen.iter().zip(&told) {
-            assert_eq!(seen, told, "a watch was told something else than what happened");
+
+        for (received, expected) in received.iter().zip(&expected) {
+            assert_eq!(received, expected, "the watch's events differ from the history");
         }
-        assert_eq!(seen.len(), told.len(), "a watch was told of more or fewer revisions than there were");
+        assert_eq!(received.len(), expected.len(), "the watch received a wrong number of revisions");
     }
 
     fn part(&self, (revision, events): &Change) -> Option<Change> {
-        let mine =
+        let in_range =
             |event: &&Event| event.kv.as_ref().is_some_and(|pair| covers(self.from, self.to, &pair.key));
-        let events: Vec<Event> = events.iter().filter(mine).cloned().collect();
+        let events: Vec<Event> = events.iter().filter(in_range).cloned().collect();
         (!events.is_empty()).then_some((*revision, events))
     }
 }
@@ -99,11 +103,13 @@ pub async fn open(endpoint: &str, from: &[u8], to: &[u8], start: i64) -> Streami
         ..Default::default()
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
     let mut client = WatchClient::connect(endpoint.to_owned()).await.expect("the server is ready");
     client = client.max_decoding_message_size(usize::MAX);
     // The request stream stays open, because its end would end the watch.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let mut stream = client.watch(requests).await.expect("the server is ready").into_inner();
+
     let first = stream.message().await.expect("the server is ready").expect("a watch is created first");
     assert!(first.created && !first.canceled, "not created: {first:?}");
     stream
@@ -113,15 +119,19 @@ pub async fn open(endpoint: &str, from: &[u8], to: &[u8], start: i64) -> Streami
 /// and higher than `last`, the highest one seen before.
 pub fn changes(response: WatchResponse, mut last: i64) -> Vec<Change> {
     assert!(!response.canceled, "the watch was cancelled: {response:?}");
+
     let mut changes: Vec<Change> = Vec::new();
-    let asserted = response.header.as_ref().map_or(0, |header| header.revision);
+    let header_revision = response.header.as_ref().map_or(0, |header| header.revision);
     for event in response.events {
         let revision = event.kv.as_ref().expect("every event has its pair").mod_revision;
         match changes.last_mut() {
             Some((current, events)) if *current == revision => events.push(event),
             _ => {
                 assert!(revision > last, "revision {revision} came after {last}");
-                assert!(revision <= asserted, "revision {revision} came under a header of {asserted}");
+                assert!(
+                    revision <= header_revision,
+                    "revision {revision} is above the header's {header_revision}"
+                );
                 last = revision;
                 changes.push((revision, vec![event]));
             }
@@ -130,13 +140,13 @@ pub fn changes(response: WatchResponse, mut last: i64) -> Vec<Change> {
     changes
 }
 
-async fn follow(mut stream: Streaming<WatchResponse>, seen: Arc<Mutex<Seen>>) {
+async fn receive(mut stream: Streaming<WatchResponse>, received: Arc<Mutex<Seen>>) {
     while let Ok(Some(response)) = stream.message().await {
-        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let changes = changes(response, seen.next - 1);
+        let mut received = received.lock().unwrap_or_else(PoisonError::into_inner);
+        let changes = changes(response, received.next - 1);
         if let Some((last, _)) = changes.last() {
-            seen.next = last + 1;
+            received.next = last + 1;
         }
-        seen.changes.extend(changes);
+        received.changes.extend(changes);
     }
 }

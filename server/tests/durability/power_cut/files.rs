@@ -67,6 +67,7 @@ impl RecordedFiles {
         let records: Vec<(u32, u64, u64, &[u8])> = records(&record).collect();
         let synced: HashSet<u64> =
             records.iter().filter(|(kind, ..)| *kind == SYNCED).map(|(_, _, number, _)| *number).collect();
+
         for (kind, inode, number, bytes) in records {
             match kind {
                 CREATED => self.create(inode, Path::new(std::str::from_utf8(bytes).unwrap())),
@@ -100,6 +101,7 @@ impl RecordedFiles {
                 _ => {}
             }
         }
+
         self.arrange_all(&self.root.clone());
     }
 
@@ -107,26 +109,30 @@ impl RecordedFiles {
     /// rest.
     pub fn cut_power(&mut self, loss: Loss) {
         self.disk.cut_power(loss);
-        let mut there: BTreeSet<PathBuf> = BTreeSet::from([self.root.clone()]);
+
+        // Remove the files whose directory was lost.
+        let mut reachable: BTreeSet<PathBuf> = BTreeSet::from([self.root.clone()]);
         for path in self.disk.paths() {
             let parent = path.parent().unwrap().to_owned();
-            if there.contains(&parent) {
-                there.insert(path);
+            if reachable.contains(&parent) {
+                reachable.insert(path);
             } else {
                 self.disk.remove(&path).unwrap();
                 self.disk.sync_dir(&parent).unwrap();
             }
         }
+
+        // Rewriting the files gives them new inodes.
         self.put(&self.root.clone());
         self.open.clear();
         let names = std::mem::take(&mut self.names);
         let allocated = std::mem::take(&mut self.allocated);
         for path in self.disk.paths().into_iter().filter(|path| !self.directories.contains(path)) {
-            let now = fs::metadata(&path).unwrap().ino();
-            let length = names.get(&path).and_then(|before| allocated.get(before));
-            self.allocated.extend(length.map(|length| (now, *length)));
-            self.open.insert(now, self.disk.open(&path).unwrap());
-            self.names.insert(path, now);
+            let inode = fs::metadata(&path).unwrap().ino();
+            let length = names.get(&path).and_then(|old_inode| allocated.get(old_inode));
+            self.allocated.extend(length.map(|length| (inode, *length)));
+            self.open.insert(inode, self.disk.open(&path).unwrap());
+            self.names.insert(path, inode);
         }
     }
 
@@ -134,13 +140,15 @@ impl RecordedFiles {
     pub fn put(&self, target: &Path) {
         let _ = fs::remove_dir_all(target);
         fs::create_dir_all(target).unwrap();
+
         for path in self.disk.paths() {
-            let to = target.join(path.strip_prefix(&self.root).unwrap());
+            let destination = target.join(path.strip_prefix(&self.root).unwrap());
             if self.directories.contains(&path) {
-                fs::create_dir(to).unwrap();
+                fs::create_dir(destination).unwrap();
                 continue;
             }
-            let file = File::create(to).unwrap();
+
+            let file = File::create(destination).unwrap();
             let contents = self.disk.contents(&path);
             let allocated = self.names.get(&path).and_then(|inode| self.allocated.get(inode));
             file.set_len(allocated.copied().unwrap_or(0).max(contents.len() as u64)).unwrap();
@@ -168,11 +176,13 @@ impl RecordedFiles {
             self.open.remove(&inode);
             return;
         }
-        let before = self.names.iter().find(|(_, known)| **known == inode).map(|(path, _)| path.clone());
-        if let Some(before) = before {
-            self.disk.remove(&before).unwrap();
-            self.names.remove(&before);
+
+        let old_path = self.names.iter().find(|(_, known)| **known == inode).map(|(path, _)| path.clone());
+        if let Some(old_path) = old_path {
+            self.disk.remove(&old_path).unwrap();
+            self.names.remove(&old_path);
         }
+
         self.allocated.remove(&inode);
         self.open.insert(inode, self.disk.create(path).unwrap());
         self.names.insert(path.into(), inode);
@@ -182,6 +192,7 @@ impl RecordedFiles {
         let Some(path) = self.names.iter().find(|(_, known)| **known == inode).map(|(path, _)| path) else {
             return;
         };
+
         if (self.disk.contents(path).len() as u64) > length {
             self.disk.shorten(path, length);
         }
@@ -197,12 +208,12 @@ impl RecordedFiles {
     /// Updates the names in a directory to match `entries`.
     fn arrange(&mut self, directory: &Path, entries: Vec<Entry>) {
         let mut found = BTreeSet::new();
-        let before = self.disk.paths();
+        let existing = self.disk.paths();
         for Entry { inode, is_directory, name } in entries {
             let path = directory.join(name);
             found.insert(path.clone());
             if is_directory {
-                if !before.contains(&path) {
+                if !existing.contains(&path) {
                     self.disk.create(&path).unwrap();
                 }
                 self.directories.insert(path);
@@ -211,22 +222,27 @@ impl RecordedFiles {
             if self.names.get(&path) == Some(&inode) {
                 continue;
             }
-            let before = self.names.iter().find(|(_, known)| **known == inode).map(|(path, _)| path.clone());
-            let Some(before) = before else {
+
+            let old_path =
+                self.names.iter().find(|(_, known)| **known == inode).map(|(path, _)| path.clone());
+            let Some(old_path) = old_path else {
                 // The server was killed after it had created the file and before the recorder noted
                 // it.
                 assert_eq!(fs::metadata(&path).unwrap().len(), 0, "{} was not recorded", path.display());
                 self.create(inode, &path);
                 continue;
             };
-            self.disk.rename(&before, &path).unwrap();
-            self.names.remove(&before);
+
+            self.disk.rename(&old_path, &path).unwrap();
+            self.names.remove(&old_path);
             self.names.insert(path, inode);
         }
+
+        // Remove the names that are no longer listed, with everything below them.
         let paths = self.disk.paths();
-        let gone: Vec<&PathBuf> =
+        let removed: Vec<&PathBuf> =
             paths.iter().filter(|path| path.parent() == Some(directory) && !found.contains(*path)).collect();
-        for path in paths.iter().filter(|path| gone.iter().any(|gone| path.starts_with(gone))) {
+        for path in paths.iter().filter(|path| removed.iter().any(|removed| path.starts_with(removed))) {
             self.disk.remove(path).unwrap();
             self.names.remove(path);
         }
@@ -241,13 +257,16 @@ impl RecordedFiles {
                 Entry { inode: entry.ino(), is_directory, name: entry.file_name().into_string().unwrap() }
             })
             .collect();
-        let below: Vec<PathBuf> = entries
+        let subdirectories: Vec<PathBuf> = entries
             .iter()
             .filter(|entry| entry.is_directory)
             .map(|entry| directory.join(&entry.name))
             .collect();
+
         self.arrange(directory, entries);
-        below.iter().for_each(|directory| self.arrange_all(directory));
+        for directory in &subdirectories {
+            self.arrange_all(directory);
+        }
     }
 }
 
@@ -255,26 +274,27 @@ impl RecordedFiles {
 /// end is left out.
 fn records(mut bytes: &[u8]) -> impl Iterator<Item = (u32, u64, u64, &[u8])> {
     std::iter::from_fn(move || {
-        let (head, rest) = bytes.split_at_checked(HEAD_BYTES)?;
-        let number = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().unwrap());
-        let (contents, rest) = rest.split_at_checked((number(0) >> 32) as usize)?;
+        let (header, rest) = bytes.split_at_checked(HEAD_BYTES)?;
+        let read_u64 = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
+        let (contents, rest) = rest.split_at_checked((read_u64(0) >> 32) as usize)?;
         bytes = rest;
-        Some((number(0) as u32, number(8), number(16), contents))
+        Some((read_u64(0) as u32, read_u64(8), read_u64(16), contents))
     })
 }
 
 fn listing(bytes: &[u8]) -> (PathBuf, Vec<Entry>) {
-    let text = |bytes: &[u8]| {
+    let read_c_string = |bytes: &[u8]| {
         let length = bytes.iter().position(|byte| *byte == 0).unwrap();
         std::str::from_utf8(&bytes[..length]).unwrap().to_owned()
     };
-    let path = text(bytes);
+    let path = read_c_string(bytes);
+
     let mut rest = &bytes[path.len() + 1..];
     let mut entries = Vec::new();
     while let [inode @ .., _] = &rest[..rest.len().min(9)]
         && inode.len() == 8
     {
-        let name = text(&rest[9..]);
+        let name = read_c_string(&rest[9..]);
         let inode = u64::from_le_bytes(inode.try_into().unwrap());
         let is_directory = rest[8] == b'd';
         rest = &rest[9 + name.len() + 1..];

@@ -11,11 +11,12 @@ pub fn check(recording: &Recording) -> Vec<Finding> {
     let mut members: BTreeMap<usize, Vec<Told>> = BTreeMap::new();
     for operation in &recording.operations {
         if let Some((header, _)) = operation.done() {
-            let told = Told { asked: operation.asked, answered: operation.answered, header };
-            members.entry(operation.member).or_default().push(told);
+            let timed = Told { asked: operation.asked, answered: operation.answered, header };
+            members.entry(operation.member).or_default().push(timed);
         }
     }
-    members.into_iter().flat_map(|(member, told)| backwards(member, told)).collect()
+
+    members.into_iter().flat_map(|(member, headers)| backwards(member, headers)).collect()
 }
 
 struct Told {
@@ -24,24 +25,25 @@ struct Told {
     header: Header,
 }
 
-fn backwards(member: usize, mut told: Vec<Told>) -> Vec<Finding> {
-    told.sort_by_key(|told| told.answered);
-    let mut by_question: Vec<&Told> = told.iter().collect();
-    by_question.sort_by_key(|told| told.asked);
-    let mut answers = told.iter().peekable();
+fn backwards(member: usize, mut headers: Vec<Told>) -> Vec<Finding> {
+    headers.sort_by_key(|timed| timed.answered);
+    let mut by_invocation: Vec<&Told> = headers.iter().collect();
+    by_invocation.sort_by_key(|timed| timed.asked);
+
+    let mut completed = headers.iter().peekable();
     let mut highest = Header::default();
     let mut findings = Vec::new();
-    for now in by_question {
-        while let Some(before) = answers.next_if(|before| before.answered < now.asked) {
-            highest.revision = highest.revision.max(before.header.revision);
-            highest.term = highest.term.max(before.header.term);
+    for current in by_invocation {
+        while let Some(earlier) = completed.next_if(|earlier| earlier.answered < current.asked) {
+            highest.revision = highest.revision.max(earlier.header.revision);
+            highest.term = highest.term.max(earlier.header.term);
         }
-        if now.header.revision < highest.revision || now.header.term < highest.term {
+        if current.header.revision < highest.revision || current.header.term < highest.term {
             findings.push(Finding {
                 law: Law::Header,
                 what: format!(
-                    "member {member} went back from {highest:?} to {:?}, asked at {}",
-                    now.header, now.asked
+                    "member {member} went back from {highest:?} to {:?}, invoked at {}",
+                    current.header, current.asked
                 ),
             });
         }
@@ -55,35 +57,40 @@ mod tests {
     use super::*;
     use crate::history::{Action, Answer, Outcome};
 
-    fn tell(story: &mut Story, asked: Moment, answered: Moment, revision: i64, term: u64) {
+    fn tell(scenario: &mut Story, invoked_at: Moment, completed_at: Moment, revision: i64, term: u64) {
         let action = Action::Get { key: text("a"), serializable: true };
-        story.ask(asked, answered, action, Outcome::Done(Header { revision, term }, Answer::Got(None)));
+        scenario.ask(
+            invoked_at,
+            completed_at,
+            action,
+            Outcome::Done(Header { revision, term }, Answer::Got(None)),
+        );
     }
 
-    fn broken(tell_more: impl FnOnce(&mut Story)) -> bool {
-        let mut story = Story::default();
-        tell(&mut story, 10, 20, 5, 2);
-        tell_more(&mut story);
-        !check(&story.recording).is_empty()
-    }
-
-    #[test]
-    fn a_member_may_stand_still_and_overlapping_answers_have_no_order() {
-        assert!(!broken(|story| tell(story, 30, 40, 5, 2)));
-        assert!(!broken(|story| tell(story, 15, 40, 4, 1)));
-    }
-
-    #[test]
-    fn going_back_is_found() {
-        assert!(broken(|story| tell(story, 30, 40, 4, 2)));
-        assert!(broken(|story| tell(story, 30, 40, 5, 1)));
+    fn broken(extend: impl FnOnce(&mut Story)) -> bool {
+        let mut scenario = Story::default();
+        tell(&mut scenario, 10, 20, 5, 2);
+        extend(&mut scenario);
+        !check(&scenario.recording).is_empty()
     }
 
     #[test]
-    fn another_member_may_be_behind() {
-        assert!(!broken(|story| {
-            tell(story, 30, 40, 4, 1);
-            story.recording.operations[1].member = 1;
+    fn equal_and_concurrent_headers_are_accepted() {
+        assert!(!broken(|scenario| tell(scenario, 30, 40, 5, 2)));
+        assert!(!broken(|scenario| tell(scenario, 15, 40, 4, 1)));
+    }
+
+    #[test]
+    fn decreasing_revision_or_term_is_detected() {
+        assert!(broken(|scenario| tell(scenario, 30, 40, 4, 2)));
+        assert!(broken(|scenario| tell(scenario, 30, 40, 5, 1)));
+    }
+
+    #[test]
+    fn headers_of_different_members_are_independent() {
+        assert!(!broken(|scenario| {
+            tell(scenario, 30, 40, 4, 1);
+            scenario.recording.operations[1].member = 1;
         }));
     }
 }

@@ -13,110 +13,113 @@ use crate::chronicle::Chronicle;
 use crate::history::{Action, Answer, Moment, Operation, Outcome, Recording};
 
 /// Returns the findings, and the number of writes that happened although their outcome was unknown.
-pub fn check(recording: &Recording, chronicle: &Chronicle) -> (Vec<Finding>, usize) {
+pub fn check(recording: &Recording, history: &Chronicle) -> (Vec<Finding>, usize) {
     let operations = &recording.operations;
     let mut findings = Findings(Vec::new());
-    let happened = attribute(operations, chronicle, &mut findings);
+
+    let applied = attribute(operations, history, &mut findings);
     for operation in operations {
-        if let Some((header, answer)) = operation.done() {
-            truth(operation, header.revision, answer, chronicle, &mut findings);
+        if let Some((header, response)) = operation.done() {
+            truth(operation, header.revision, response, history, &mut findings);
         }
     }
-    order(recording, &happened, &mut findings);
-    let unknown = happened.iter().filter(|(place, _)| operations[**place].done().is_none()).count();
+    order(recording, &applied, &mut findings);
+
+    let unknown = applied.iter().filter(|(index, _)| operations[**index].done().is_none()).count();
     (findings.0, unknown)
 }
 
 struct Findings(Vec<Finding>);
 
 impl Findings {
-    fn add(&mut self, what: String) {
-        self.0.push(Finding { law: Law::Linearizability, what });
+    fn add(&mut self, message: String) {
+        self.0.push(Finding { law: Law::Linearizability, what: message });
     }
 }
 
 /// Finds the operation behind each event, and returns the revision of each operation that happened.
 /// Deletions of keys attached to a lease are skipped: the cluster makes them itself, and the lease
 /// check covers them.
-fn attribute(
-    operations: &[Operation],
-    chronicle: &Chronicle,
-    findings: &mut Findings,
-) -> BTreeMap<usize, i64> {
+fn attribute(operations: &[Operation], history: &Chronicle, findings: &mut Findings) -> BTreeMap<usize, i64> {
+    // Index the writes by their unique values, and the acknowledged ones by revision.
     let mut writers: HashMap<&Bytes, usize> = HashMap::new();
     let mut acknowledged: HashMap<i64, usize> = HashMap::new();
-    for (place, operation) in operations.iter().enumerate() {
+    for (index, operation) in operations.iter().enumerate() {
         if let Action::Put { value, .. } | Action::Swap { value, .. } = &operation.action {
-            writers.insert(value, place);
+            writers.insert(value, index);
         }
-        if let Some((header, answer)) = operation.done()
-            && matches!(answer, Answer::Put | Answer::Swapped | Answer::Deleted(true))
-            && let Some(other) = acknowledged.insert(header.revision, place)
+        if let Some((header, response)) = operation.done()
+            && matches!(response, Answer::Put | Answer::Swapped | Answer::Deleted(true))
+            && let Some(other) = acknowledged.insert(header.revision, index)
         {
             let other = &operations[other];
-            findings.add(format!(
-                "two writes were told revision {}: {operation:?} and {other:?}",
-                header.revision
-            ));
+            findings.add(format!("two writes got revision {}: {operation:?} and {other:?}", header.revision));
         }
     }
-    let mut happened = BTreeMap::new();
+
+    // Match each event with its write.
+    let mut applied = BTreeMap::new();
     let mut unclaimed: Vec<(i64, &KeyValue)> = Vec::new();
-    for (revision, events) in chronicle.changes() {
+    for (revision, events) in history.changes() {
         for event in events {
-            let kv = event.kv.as_ref().expect("the chronicle's events have pairs");
-            let leased = chronicle.at(&kv.key, revision - 1).is_some_and(|before| before.lease != 0);
+            let kv = event.kv.as_ref().expect("every event has a key-value pair");
+            let leased = history.at(&kv.key, revision - 1).is_some_and(|before| before.lease != 0);
             let writer = match event.r#type() {
                 EventType::Put => writers.get(&kv.value).copied(),
                 EventType::Delete if leased => continue,
                 EventType::Delete => acknowledged.get(revision).copied().filter(
-                    |place| matches!(&operations[*place].action, Action::Delete { key } if *key == kv.key),
+                    |index| matches!(&operations[*index].action, Action::Delete { key } if *key == kv.key),
                 ),
             };
             match writer {
-                Some(place) => claim(place, *revision, kv, operations, &mut happened, findings),
+                Some(index) => claim(index, *revision, kv, operations, &mut applied, findings),
                 None if event.r#type() == EventType::Put => {
-                    findings.add(format!("nobody asked for what happened at {revision}: {kv:?}"));
+                    findings.add(format!("no request explains the put at {revision}: {kv:?}"));
                 }
                 None => unclaimed.push((*revision, kv)),
             }
         }
     }
-    claim_deletions(&unclaimed, operations, &mut happened, findings);
-    for (place, operation) in operations.iter().enumerate() {
-        let written = operation.done().is_some_and(|(_, answer)| {
-            matches!(answer, Answer::Put | Answer::Swapped | Answer::Deleted(true))
+    claim_deletions(&unclaimed, operations, &mut applied, findings);
+
+    // Every acknowledged write must have an event.
+    for (index, operation) in operations.iter().enumerate() {
+        let written = operation.done().is_some_and(|(_, response)| {
+            matches!(response, Answer::Put | Answer::Swapped | Answer::Deleted(true))
         });
-        if written && !happened.contains_key(&place) {
+        if written && !applied.contains_key(&index) {
             findings.add(format!("an acknowledged write is lost: {operation:?}"));
         }
     }
-    happened
+    applied
 }
 
 /// Records that the operation happened at `revision`, and checks that the event matches the
 /// request.
 fn claim(
-    place: usize,
+    index: usize,
     revision: i64,
     kv: &KeyValue,
     operations: &[Operation],
-    happened: &mut BTreeMap<usize, i64>,
+    applied: &mut BTreeMap<usize, i64>,
     findings: &mut Findings,
 ) {
-    let operation = &operations[place];
-    if let Some(before) = happened.insert(place, revision) {
+    let operation = &operations[index];
+    if let Some(before) = applied.insert(index, revision) {
         findings.add(format!("happened twice, at {before} and {revision}: {operation:?}"));
     }
+
     match &operation.outcome {
-        Outcome::Refused(why) => {
-            findings.add(format!("refused ({why}), yet it happened at {revision}: {operation:?}"));
+        Outcome::Refused(reason) => {
+            findings.add(format!("refused ({reason}), yet it happened at {revision}: {operation:?}"));
         }
         Outcome::Done(header, _) if header.revision != revision => {
-            findings.add(format!("happened at {revision}, another than it was told: {operation:?}"));
+            findings
+                .add(format!("applied at {revision}, but acknowledged with another revision: {operation:?}"));
         }
         Outcome::Done(..) | Outcome::Unknown(_) => {}
     }
+
     let (key, lease) = match &operation.action {
         Action::Put { key, lease, .. } => (key, *lease),
         Action::Swap { key, .. } | Action::Delete { key } => (key, 0),
@@ -127,7 +130,7 @@ fn claim(
         | Action::TimeToLive { .. } => return,
     };
     if *key != kv.key || lease != kv.lease {
-        findings.add(format!("became something else, {kv:?}: {operation:?}"));
+        findings.add(format!("the event {kv:?} does not match its request: {operation:?}"));
     }
 }
 
@@ -137,21 +140,22 @@ fn claim(
 fn claim_deletions(
     unclaimed: &[(i64, &KeyValue)],
     operations: &[Operation],
-    happened: &mut BTreeMap<usize, i64>,
+    applied: &mut BTreeMap<usize, i64>,
     findings: &mut Findings,
 ) {
-    let mut open: HashMap<&Bytes, std::collections::VecDeque<usize>> = HashMap::new();
-    for (place, operation) in operations.iter().enumerate() {
+    let mut unknown_deletes: HashMap<&Bytes, std::collections::VecDeque<usize>> = HashMap::new();
+    for (index, operation) in operations.iter().enumerate() {
         if let (Action::Delete { key }, Outcome::Unknown(_)) = (&operation.action, &operation.outcome) {
-            open.entry(key).or_default().push_back(place);
+            unknown_deletes.entry(key).or_default().push_back(index);
         }
     }
+
     for (revision, kv) in unclaimed {
-        match open.get_mut(&kv.key).and_then(std::collections::VecDeque::pop_front) {
-            Some(place) => {
-                happened.insert(place, *revision);
+        match unknown_deletes.get_mut(&kv.key).and_then(std::collections::VecDeque::pop_front) {
+            Some(index) => {
+                applied.insert(index, *revision);
             }
-            None => findings.add(format!("nobody asked for the deletion at {revision} of {:?}", kv.key)),
+            None => findings.add(format!("no request explains the deletion at {revision} of {:?}", kv.key)),
         }
     }
 }
@@ -160,16 +164,18 @@ fn claim_deletions(
 fn truth(
     operation: &Operation,
     revision: i64,
-    answer: &Answer,
-    chronicle: &Chronicle,
+    response: &Answer,
+    history: &Chronicle,
     findings: &mut Findings,
 ) {
-    let last = chronicle.last();
+    let last = history.last();
     if revision > last {
-        findings
-            .add(format!("an answer is from revision {revision}, but history ends at {last}: {operation:?}"));
+        findings.add(format!(
+            "a response is from revision {revision}, but history ends at {last}: {operation:?}"
+        ));
         return;
     }
+
     let (Action::Put { key, .. }
     | Action::Delete { key }
     | Action::Swap { key, .. }
@@ -177,22 +183,23 @@ fn truth(
     else {
         return;
     };
-    let now = chronicle.at(key, revision);
-    let wrong = match (answer, &operation.action) {
-        (Answer::Got(kv), _) => now != kv.as_ref(),
-        (Answer::Deleted(false), _) => now.is_some(),
+
+    let current = history.at(key, revision);
+    let is_wrong = match (response, &operation.action) {
+        (Answer::Got(kv), _) => current != kv.as_ref(),
+        (Answer::Deleted(false), _) => current.is_some(),
         (Answer::NotSwapped(kv), Action::Swap { unchanged_since, .. }) => {
-            now != kv.as_ref() || now.map_or(0, |kv| kv.mod_revision) == *unchanged_since
+            current != kv.as_ref() || current.map_or(0, |kv| kv.mod_revision) == *unchanged_since
         }
         (Answer::Swapped, Action::Swap { unchanged_since, .. }) => {
-            chronicle.at(key, revision - 1).map_or(0, |kv| kv.mod_revision) != *unchanged_since
+            history.at(key, revision - 1).map_or(0, |kv| kv.mod_revision) != *unchanged_since
         }
         _ => false,
     };
-    if wrong {
-        let before = chronicle.at(key, revision - 1);
+    if is_wrong {
+        let before = history.at(key, revision - 1);
         findings.add(format!(
-            "not true at revision {revision}, where the key was {now:?} and before it {before:?}: {operation:?}"
+            "not true at revision {revision}, where the key was {current:?} and before it {before:?}: {operation:?}"
         ));
     }
 }
@@ -200,25 +207,27 @@ fn truth(
 /// Checks that the order of revisions agrees with the clients' clocks. Once any client has seen a
 /// revision, later linearizable requests must not return an older one, and later writes must get a
 /// higher one.
-fn order(recording: &Recording, happened: &BTreeMap<usize, i64>, findings: &mut Findings) {
-    let mut asked: Vec<(Moment, usize)> =
-        recording.operations.iter().enumerate().map(|(place, operation)| (operation.asked, place)).collect();
-    asked.sort_unstable();
-    let mut sightings = recording.sightings().into_iter().peekable();
-    let mut seen = 0;
-    for (moment, place) in asked {
-        while let Some(sighting) = sightings.next_if(|sighting| sighting.at < moment) {
-            seen = seen.max(sighting.revision);
+fn order(recording: &Recording, applied: &BTreeMap<usize, i64>, findings: &mut Findings) {
+    let mut invocations: Vec<(Moment, usize)> =
+        recording.operations.iter().enumerate().map(|(index, operation)| (operation.asked, index)).collect();
+    invocations.sort_unstable();
+
+    let mut observations = recording.sightings().into_iter().peekable();
+    let mut max_observed = 0;
+    for (invoked_at, index) in invocations {
+        while let Some(observation) = observations.next_if(|observation| observation.at < invoked_at) {
+            max_observed = max_observed.max(observation.revision);
         }
-        let operation = &recording.operations[place];
-        let (revision, writes) = match (happened.get(&place), operation.done()) {
+
+        let operation = &recording.operations[index];
+        let (revision, is_write) = match (applied.get(&index), operation.done()) {
             (Some(revision), _) => (*revision, true),
             (None, Some((header, _))) if is_linearizable(&operation.action) => (header.revision, false),
             _ => continue,
         };
-        if revision < seen || writes && revision == seen {
+        if revision < max_observed || is_write && revision == max_observed {
             findings.add(format!(
-                "revision {seen} had been seen before this was asked, which is of {revision}: {operation:?}"
+                "revision {max_observed} had been seen before this request, which got {revision}: {operation:?}"
             ));
         }
     }
@@ -241,144 +250,154 @@ mod tests {
     use super::super::made_up::{Story, pair};
     use super::*;
 
-    fn verdict(story: &Story) -> Vec<String> {
-        check(&story.recording, &story.chronicle()).0.into_iter().map(|finding| finding.what).collect()
+    fn verdict(scenario: &Story) -> Vec<String> {
+        check(&scenario.recording, &scenario.chronicle()).0.into_iter().map(|finding| finding.what).collect()
     }
 
-    fn must_find(story: &Story, what: &str) {
-        let found = verdict(story);
-        assert!(found.iter().any(|finding| finding.contains(what)), "looked for {what:?} in {found:#?}");
+    fn must_find(scenario: &Story, expected: &str) {
+        let found = verdict(scenario);
+        assert!(
+            found.iter().any(|finding| finding.contains(expected)),
+            "looked for {expected:?} in {found:#?}"
+        );
     }
 
     /// `a` is set to 1 at revision 2, swapped to 2 at revision 3, and deleted at revision 4.
     fn honest() -> Story {
-        let mut story = Story::default();
-        story.put(10, 20, "a", "1", Some(2));
-        story.get(30, 40, "a", false, 2, Some(pair("a", "1", 2, 2, 1)));
-        story.swap(50, 60, "a", 2, "2", Some(3));
-        story.delete(70, 80, "a", Some(4));
-        story.get(90, 95, "a", false, 4, None);
-        story.happened(2, "a", Some("1"));
-        story.happened(3, "a", Some("2"));
-        story.happened(4, "a", None);
-        story
+        let mut scenario = Story::default();
+        scenario.put(10, 20, "a", "1", Some(2));
+        scenario.get(30, 40, "a", false, 2, Some(pair("a", "1", 2, 2, 1)));
+        scenario.swap(50, 60, "a", 2, "2", Some(3));
+        scenario.delete(70, 80, "a", Some(4));
+        scenario.get(90, 95, "a", false, 4, None);
+        scenario.happened(2, "a", Some("1"));
+        scenario.happened(3, "a", Some("2"));
+        scenario.happened(4, "a", None);
+        scenario
     }
 
     #[test]
-    fn an_honest_history_passes() {
+    fn valid_history_is_accepted() {
         assert_eq!(verdict(&honest()), Vec::<String>::new());
     }
 
     #[test]
-    fn a_lost_write_is_found() {
-        let mut story = honest();
-        story.put(100, 110, "b", "lost", Some(5));
-        story.put(100, 110, "c", "kept", Some(6));
-        story.happened(6, "c", Some("kept"));
-        must_find(&story, "an acknowledged write is lost");
+    fn lost_write_is_detected() {
+        let mut scenario = honest();
+        scenario.put(100, 110, "b", "lost", Some(5));
+        scenario.put(100, 110, "c", "kept", Some(6));
+        scenario.happened(6, "c", Some("kept"));
+        must_find(&scenario, "an acknowledged write is lost");
     }
 
     #[test]
-    fn a_stale_read_is_found() {
-        let mut story = honest();
-        story.get(100, 110, "a", false, 3, Some(pair("a", "2", 2, 3, 2)));
-        must_find(&story, "revision 4 had been seen before");
-        let mut story = honest();
-        story.get(100, 110, "a", true, 3, Some(pair("a", "2", 2, 3, 2)));
-        assert_eq!(verdict(&story), Vec::<String>::new(), "a serializable read may be old");
+    fn stale_read_is_detected() {
+        let mut scenario = honest();
+        scenario.get(100, 110, "a", false, 3, Some(pair("a", "2", 2, 3, 2)));
+        must_find(&scenario, "revision 4 had been seen before");
+
+        let mut scenario = honest();
+        scenario.get(100, 110, "a", true, 3, Some(pair("a", "2", 2, 3, 2)));
+        assert_eq!(verdict(&scenario), Vec::<String>::new(), "a serializable read may be old");
     }
 
     #[test]
-    fn reads_that_overlap_a_write_may_see_either() {
-        let mut story = honest();
-        story.put(100, 200, "a", "3", Some(5));
-        story.happened(5, "a", Some("3"));
-        story.get(110, 120, "a", false, 4, None);
-        story.get(130, 140, "a", false, 5, Some(pair("a", "3", 5, 5, 1)));
-        assert_eq!(verdict(&story), Vec::<String>::new());
-        story.get(150, 160, "a", false, 4, None);
-        must_find(&story, "revision 5 had been seen before");
+    fn read_concurrent_with_write_may_see_either_value() {
+        let mut scenario = honest();
+        scenario.put(100, 200, "a", "3", Some(5));
+        scenario.happened(5, "a", Some("3"));
+        scenario.get(110, 120, "a", false, 4, None);
+        scenario.get(130, 140, "a", false, 5, Some(pair("a", "3", 5, 5, 1)));
+        assert_eq!(verdict(&scenario), Vec::<String>::new());
+
+        scenario.get(150, 160, "a", false, 4, None);
+        must_find(&scenario, "revision 5 had been seen before");
     }
 
     #[test]
-    fn a_false_answer_is_found() {
-        let mut story = honest();
-        story.get(100, 110, "a", false, 4, Some(pair("a", "2", 2, 3, 2)));
-        must_find(&story, "not true at revision 4");
-        let mut story = honest();
-        story.get(100, 110, "a", true, 3, Some(pair("a", "1", 2, 2, 1)));
-        must_find(&story, "not true at revision 3");
+    fn wrong_read_value_is_detected() {
+        let mut scenario = honest();
+        scenario.get(100, 110, "a", false, 4, Some(pair("a", "2", 2, 3, 2)));
+        must_find(&scenario, "not true at revision 4");
+
+        let mut scenario = honest();
+        scenario.get(100, 110, "a", true, 3, Some(pair("a", "1", 2, 2, 1)));
+        must_find(&scenario, "not true at revision 3");
     }
 
     #[test]
-    fn an_answer_from_a_future_that_never_came_is_found() {
-        let mut story = honest();
-        story.get(100, 110, "a", true, 9, None);
-        must_find(&story, "history ends at 4");
+    fn response_beyond_last_revision_is_detected() {
+        let mut scenario = honest();
+        scenario.get(100, 110, "a", true, 9, None);
+        must_find(&scenario, "history ends at 4");
     }
 
     #[test]
-    fn a_write_seen_before_it_was_asked_for_is_found() {
-        let mut story = honest();
-        story.get(100, 110, "z", true, 5, None);
-        story.put(120, 130, "a", "3", Some(5));
-        story.happened(5, "a", Some("3"));
-        must_find(&story, "revision 5 had been seen before");
+    fn write_observed_before_its_request_is_detected() {
+        let mut scenario = honest();
+        scenario.get(100, 110, "z", true, 5, None);
+        scenario.put(120, 130, "a", "3", Some(5));
+        scenario.happened(5, "a", Some("3"));
+        must_find(&scenario, "revision 5 had been seen before");
     }
 
     #[test]
-    fn an_unknown_write_may_happen_late_or_never_but_not_twice() {
-        let mut story = honest();
-        story.put(100, 110, "a", "maybe", None);
-        assert_eq!(verdict(&story), Vec::<String>::new());
-        story.put(200, 210, "a", "other", Some(5));
-        story.happened(5, "a", Some("other"));
-        story.happened(6, "a", Some("maybe"));
-        assert_eq!(verdict(&story), Vec::<String>::new());
-        assert_eq!(check(&story.recording, &story.chronicle()).1, 1);
-        story.happened(7, "a", Some("maybe"));
-        must_find(&story, "happened twice, at 6 and 7");
+    fn write_of_unknown_outcome_may_apply_at_most_once() {
+        let mut scenario = honest();
+        scenario.put(100, 110, "a", "maybe", None);
+        assert_eq!(verdict(&scenario), Vec::<String>::new());
+
+        scenario.put(200, 210, "a", "other", Some(5));
+        scenario.happened(5, "a", Some("other"));
+        scenario.happened(6, "a", Some("maybe"));
+        assert_eq!(verdict(&scenario), Vec::<String>::new());
+        assert_eq!(check(&scenario.recording, &scenario.chronicle()).1, 1);
+
+        scenario.happened(7, "a", Some("maybe"));
+        must_find(&scenario, "happened twice, at 6 and 7");
     }
 
     #[test]
-    fn a_refused_write_that_happened_is_found() {
-        let mut story = honest();
-        story.refused_put(100, 110, "a", "no");
-        story.happened(5, "a", Some("no"));
-        must_find(&story, "refused (no), yet it happened");
+    fn applied_write_that_was_rejected_is_detected() {
+        let mut scenario = honest();
+        scenario.refused_put(100, 110, "a", "no");
+        scenario.happened(5, "a", Some("no"));
+        must_find(&scenario, "refused (no), yet it happened");
     }
 
     #[test]
-    fn what_nobody_asked_for_is_found() {
-        let mut story = honest();
-        story.happened(5, "a", Some("ghost"));
-        must_find(&story, "nobody asked for what happened at 5");
-        let mut story = honest();
-        story.put(100, 110, "a", "3", Some(5));
-        story.happened(5, "a", Some("3"));
-        story.happened(6, "a", None);
-        must_find(&story, "nobody asked for the deletion at 6");
-        story.delete(120, 130, "a", None);
-        assert_eq!(verdict(&story), Vec::<String>::new(), "a delete of unknown outcome explains it");
+    fn event_without_request_is_detected() {
+        let mut scenario = honest();
+        scenario.happened(5, "a", Some("ghost"));
+        must_find(&scenario, "no request explains the put at 5");
+
+        let mut scenario = honest();
+        scenario.put(100, 110, "a", "3", Some(5));
+        scenario.happened(5, "a", Some("3"));
+        scenario.happened(6, "a", None);
+        must_find(&scenario, "no request explains the deletion at 6");
+
+        scenario.delete(120, 130, "a", None);
+        assert_eq!(verdict(&scenario), Vec::<String>::new(), "a delete of unknown outcome explains it");
     }
 
     #[test]
-    fn a_swap_that_should_not_have_been_is_found() {
-        let mut story = honest();
-        story.put(100, 110, "a", "3", Some(5));
-        story.happened(5, "a", Some("3"));
-        story.swap(120, 130, "a", 3, "4", Some(6));
-        story.happened(6, "a", Some("4"));
-        must_find(&story, "not true at revision 6");
+    fn swap_despite_failed_comparison_is_detected() {
+        let mut scenario = honest();
+        scenario.put(100, 110, "a", "3", Some(5));
+        scenario.happened(5, "a", Some("3"));
+        scenario.swap(120, 130, "a", 3, "4", Some(6));
+        scenario.happened(6, "a", Some("4"));
+        must_find(&scenario, "not true at revision 6");
     }
 
     #[test]
-    fn two_writes_at_one_revision_are_found() {
-        let mut story = honest();
-        story.put(100, 110, "a", "3", Some(5));
-        story.put(100, 110, "a", "4", Some(5));
-        story.happened(5, "a", Some("3"));
-        must_find(&story, "two writes were told revision 5");
-        must_find(&story, "an acknowledged write is lost");
+    fn two_writes_at_one_revision_are_detected() {
+        let mut scenario = honest();
+        scenario.put(100, 110, "a", "3", Some(5));
+        scenario.put(100, 110, "a", "4", Some(5));
+        scenario.happened(5, "a", Some("3"));
+        must_find(&scenario, "two writes got revision 5");
+        must_find(&scenario, "an acknowledged write is lost");
     }
 }

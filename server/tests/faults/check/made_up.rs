@@ -29,50 +29,63 @@ pub fn pair(key: &str, value: &str, created: i64, changed: i64, version: i64) ->
 }
 
 impl Story {
-    pub fn ask(&mut self, asked: Moment, answered: Moment, action: Action, outcome: Outcome) {
-        let operation = Operation { client: 0, member: 0, asked, answered, action, outcome };
+    pub fn ask(&mut self, invoked_at: Moment, completed_at: Moment, action: Action, outcome: Outcome) {
+        let operation =
+            Operation { client: 0, member: 0, asked: invoked_at, answered: completed_at, action, outcome };
         self.recording.operations.push(operation);
     }
 
-    pub fn put(&mut self, asked: Moment, answered: Moment, key: &str, value: &str, told: Option<i64>) {
+    pub fn put(
+        &mut self,
+        invoked_at: Moment,
+        completed_at: Moment,
+        key: &str,
+        value: &str,
+        revision: Option<i64>,
+    ) {
         let action = Action::Put { key: text(key), value: text(value), lease: 0 };
-        self.ask(asked, answered, action, outcome(told, Answer::Put));
+        self.ask(invoked_at, completed_at, action, outcome(revision, Answer::Put));
     }
 
-    pub fn refused_put(&mut self, asked: Moment, answered: Moment, key: &str, value: &str) {
+    pub fn refused_put(&mut self, invoked_at: Moment, completed_at: Moment, key: &str, value: &str) {
         let action = Action::Put { key: text(key), value: text(value), lease: 0 };
-        self.ask(asked, answered, action, Outcome::Refused("no".into()));
+        self.ask(invoked_at, completed_at, action, Outcome::Refused("no".into()));
     }
 
     pub fn swap(
         &mut self,
-        asked: Moment,
-        answered: Moment,
+        invoked_at: Moment,
+        completed_at: Moment,
         key: &str,
         since: i64,
         value: &str,
-        told: Option<i64>,
+        revision: Option<i64>,
     ) {
         let expected = None;
         let action = Action::Swap { key: text(key), unchanged_since: since, expected, value: text(value) };
-        self.ask(asked, answered, action, outcome(told, Answer::Swapped));
+        self.ask(invoked_at, completed_at, action, outcome(revision, Answer::Swapped));
     }
 
-    pub fn delete(&mut self, asked: Moment, answered: Moment, key: &str, told: Option<i64>) {
-        self.ask(asked, answered, Action::Delete { key: text(key) }, outcome(told, Answer::Deleted(true)));
+    pub fn delete(&mut self, invoked_at: Moment, completed_at: Moment, key: &str, revision: Option<i64>) {
+        self.ask(
+            invoked_at,
+            completed_at,
+            Action::Delete { key: text(key) },
+            outcome(revision, Answer::Deleted(true)),
+        );
     }
 
     pub fn get(
         &mut self,
-        asked: Moment,
-        answered: Moment,
+        invoked_at: Moment,
+        completed_at: Moment,
         key: &str,
         serializable: bool,
         revision: i64,
-        got: Option<KeyValue>,
+        kv: Option<KeyValue>,
     ) {
         let action = Action::Get { key: text(key), serializable };
-        self.ask(asked, answered, action, outcome(Some(revision), Answer::Got(got)));
+        self.ask(invoked_at, completed_at, action, outcome(Some(revision), Answer::Got(kv)));
     }
 
     pub fn happened(&mut self, revision: i64, key: &str, value: Option<&str>) {
@@ -103,6 +116,7 @@ impl Story {
                     Event { r#type: EventType::Delete.into(), kv: Some(kv), prev_kv: None }
                 }
             };
+
             match changes.last_mut() {
                 Some((last, events)) if last == revision => events.push(event),
                 _ => changes.push((*revision, vec![event])),
@@ -112,15 +126,15 @@ impl Story {
     }
 
     pub fn chronicle(&self) -> Chronicle {
-        let (chronicle, findings) = Chronicle::new(self.changes());
-        assert!(findings.is_empty(), "a test told an impossible history: {findings:?}");
-        chronicle
+        let (history, findings) = Chronicle::new(self.changes());
+        assert!(findings.is_empty(), "the scenario's history is inconsistent: {findings:?}");
+        history
     }
 }
 
-fn outcome(told: Option<i64>, answer: Answer) -> Outcome {
-    match told {
-        Some(revision) => Outcome::Done(Header { revision, term: 1 }, answer),
+fn outcome(revision: Option<i64>, response: Answer) -> Outcome {
+    match revision {
+        Some(revision) => Outcome::Done(Header { revision, term: 1 }, response),
         None => Outcome::Unknown("time out".into()),
     }
 }

@@ -24,16 +24,17 @@ pub fn check(operations: &[Operation]) -> (Vec<Finding>, usize) {
             keys.entry(key).or_default().push(step);
         }
     }
+
     let mut findings = Vec::new();
     let mut undecided = 0;
     for (key, steps) in keys {
         match search(steps) {
             Found::Order => {}
             Found::TooHard => undecided += 1,
-            Found::None { done, asked } => findings.push(Finding {
+            Found::Violation { explained, total } => findings.push(Finding {
                 law: Law::Search,
                 what: format!(
-                    "no order explains the answers about {key:?}: {done} of {asked} answers in the best try"
+                    "no order explains the responses for {key:?}: at most {explained} of {total} fit"
                 ),
             }),
         }
@@ -73,13 +74,15 @@ enum Does {
 
 impl Does {
     /// Returns the key's value after this operation, or `None` if the operation cannot happen now.
-    fn apply(self, now: Value) -> Option<Value> {
+    fn apply(self, current: Value) -> Option<Value> {
         match self {
             Does::Set(value) => Some(value),
-            Does::Delete(told) => (told.is_none() || told == Some(now != 0)).then_some(0),
-            Does::Swap { from, to } => (now == from).then_some(to),
-            Does::Miss { wanted, found } => (now == found && now != wanted).then_some(now),
-            Does::Read(value) => (now == value).then_some(now),
+            Does::Delete(existed) => (existed.is_none() || existed == Some(current != 0)).then_some(0),
+            Does::Swap { from, to } => (current == from).then_some(to),
+            Does::Miss { wanted: expected, found } => {
+                (current == found && current != expected).then_some(current)
+            }
+            Does::Read(value) => (current == value).then_some(current),
         }
     }
 }
@@ -90,22 +93,23 @@ fn step<'a>(
 ) -> Option<(&'a Bytes, Step)> {
     let next = values.len() as Value;
     let mut number = |value: Option<&'a Bytes>| *values.entry(value).or_insert(next);
-    let answer = match &operation.outcome {
-        Outcome::Done(_, answer) => Some(answer),
+    let response = match &operation.outcome {
+        Outcome::Done(_, response) => Some(response),
         Outcome::Unknown(_) => None,
         Outcome::Refused(_) => return None,
     };
-    let (key, does) = match (&operation.action, answer) {
+
+    let (key, effect) = match (&operation.action, response) {
         // Keys attached to a lease are skipped, because they also disappear without a request.
         (Action::Put { lease, .. }, _) if *lease != 0 => return None,
         (Action::Put { key, value, .. }, _) => (key, Does::Set(number(Some(value)))),
-        (Action::Delete { key }, Some(Answer::Deleted(there))) => (key, Does::Delete(Some(*there))),
+        (Action::Delete { key }, Some(Answer::Deleted(existed))) => (key, Does::Delete(Some(*existed))),
         (Action::Delete { key }, _) => (key, Does::Delete(None)),
         (Action::Swap { key, expected, .. }, Some(Answer::NotSwapped(kv))) => {
-            let wanted = *values.get(&expected.as_ref()).unwrap_or(&Value::MAX);
+            let from_value = *values.get(&expected.as_ref()).unwrap_or(&Value::MAX);
             let next = values.len() as Value;
             let found = *values.entry(kv.as_ref().map(|kv| &kv.value)).or_insert(next);
-            (key, Does::Miss { wanted, found })
+            (key, Does::Miss { wanted: from_value, found })
         }
         (Action::Swap { key, expected, value, .. }, _) => {
             let from = number(expected.as_ref());
@@ -117,14 +121,15 @@ fn step<'a>(
         }
         _ => return None,
     };
-    let answered = answer.map(|_| operation.answered);
-    Some((key, Step { asked: operation.asked, answered, does }))
+
+    let completed_at = response.map(|_| operation.answered);
+    Some((key, Step { asked: operation.asked, answered: completed_at, does: effect }))
 }
 
 enum Found {
     Order,
     TooHard,
-    None { done: usize, asked: usize },
+    Violation { explained: usize, total: usize },
 }
 
 /// Bit set of the steps in the current order.
@@ -132,12 +137,12 @@ enum Found {
 struct Taken(Vec<u64>);
 
 impl Taken {
-    fn has(&self, place: usize) -> bool {
-        self.0[place / 64] >> (place % 64) & 1 == 1
+    fn has(&self, index: usize) -> bool {
+        self.0[index / 64] >> (index % 64) & 1 == 1
     }
 
-    fn flip(&mut self, place: usize) {
-        self.0[place / 64] ^= 1 << (place % 64);
+    fn flip(&mut self, index: usize) {
+        self.0[index / 64] ^= 1 << (index % 64);
     }
 }
 
@@ -150,39 +155,44 @@ struct Fork {
 
 fn search(mut steps: Vec<Step>) -> Found {
     steps.sort_by_key(|step| step.asked);
-    let asked = steps.iter().filter(|step| step.answered.is_some()).count();
+    let total = steps.iter().filter(|step| step.answered.is_some()).count();
     let mut taken = Taken(vec![0; steps.len().div_ceil(64)]);
-    let mut tried: HashSet<(Taken, Value)> = HashSet::new();
-    let mut way: Vec<usize> = Vec::new();
-    let mut done = 0;
+    let mut visited: HashSet<(Taken, Value)> = HashSet::new();
+    let mut path: Vec<usize> = Vec::new();
+    let mut explained = 0;
     let mut best = 0;
-    let mut forks = vec![Fork { choices: choices(&steps, &taken), next: 0, value: 0 }];
+    let mut stack = vec![Fork { choices: choices(&steps, &taken), next: 0, value: 0 }];
+
     loop {
-        if done == asked {
+        if explained == total {
             return Found::Order;
         }
-        if tried.len() > TRIES_MAX {
+        if visited.len() > TRIES_MAX {
             return Found::TooHard;
         }
-        let fork = forks.last_mut().expect("the first fork is left only by returning");
-        let Some(&place) = fork.choices.get(fork.next) else {
-            forks.pop();
-            let Some(back) = way.pop() else { return Found::None { done: best, asked } };
-            taken.flip(back);
-            done -= usize::from(steps[back].answered.is_some());
+
+        let frame = stack.last_mut().expect("the search returns when the stack is empty");
+        let Some(&index) = frame.choices.get(frame.next) else {
+            // All choices failed: backtrack.
+            stack.pop();
+            let Some(last) = path.pop() else { return Found::Violation { explained: best, total } };
+            taken.flip(last);
+            explained -= usize::from(steps[last].answered.is_some());
             continue;
         };
-        fork.next += 1;
-        let Some(value) = steps[place].does.apply(fork.value) else { continue };
-        taken.flip(place);
-        if !tried.insert((taken.clone(), value)) {
-            taken.flip(place);
+
+        frame.next += 1;
+        let Some(value) = steps[index].does.apply(frame.value) else { continue };
+        taken.flip(index);
+        if !visited.insert((taken.clone(), value)) {
+            taken.flip(index);
             continue;
         }
-        way.push(place);
-        done += usize::from(steps[place].answered.is_some());
-        best = best.max(done);
-        forks.push(Fork { choices: choices(&steps, &taken), next: 0, value });
+
+        path.push(index);
+        explained += usize::from(steps[index].answered.is_some());
+        best = best.max(explained);
+        stack.push(Fork { choices: choices(&steps, &taken), next: 0, value });
     }
 }
 
@@ -190,12 +200,14 @@ fn search(mut steps: Vec<Step>) -> Found {
 /// remaining steps. They are ordered by response time. Steps of unknown outcome come last, as they
 /// may never have happened.
 fn choices(steps: &[Step], taken: &Taken) -> Vec<usize> {
-    let open = |place: &usize| !taken.has(*place);
-    let owed = (0..steps.len()).filter(open).filter_map(|place| steps[place].answered).min();
-    let first = owed.unwrap_or(Moment::MAX);
+    let is_pending = |index: &usize| !taken.has(*index);
+    let earliest_response =
+        (0..steps.len()).filter(is_pending).filter_map(|index| steps[index].answered).min();
+    let deadline = earliest_response.unwrap_or(Moment::MAX);
+
     let mut choices: Vec<usize> =
-        (0..steps.len()).take_while(|place| steps[*place].asked <= first).filter(open).collect();
-    choices.sort_by_key(|place| steps[*place].answered.unwrap_or(Moment::MAX));
+        (0..steps.len()).take_while(|index| steps[*index].asked <= deadline).filter(is_pending).collect();
+    choices.sort_by_key(|index| steps[*index].answered.unwrap_or(Moment::MAX));
     choices
 }
 
@@ -204,106 +216,112 @@ mod tests {
     use super::super::made_up::{Story, pair, text};
     use super::*;
 
-    fn broken(story: &Story) -> bool {
-        let (findings, undecided) = check(&story.recording.operations);
+    fn broken(scenario: &Story) -> bool {
+        let (findings, undecided) = check(&scenario.recording.operations);
         assert_eq!(undecided, 0);
         !findings.is_empty()
     }
 
-    fn read(story: &mut Story, asked: Moment, answered: Moment, value: Option<&str>) {
+    fn read(scenario: &mut Story, invoked_at: Moment, completed_at: Moment, value: Option<&str>) {
         // The revision is deliberately wrong, because this check must not use it.
-        story.get(asked, answered, "a", false, 99, value.map(|value| pair("a", value, 1, 1, 1)));
+        scenario.get(invoked_at, completed_at, "a", false, 99, value.map(|value| pair("a", value, 1, 1, 1)));
     }
 
     #[test]
-    fn one_after_the_other_passes() {
-        let mut story = Story::default();
-        story.put(10, 20, "a", "1", Some(2));
-        read(&mut story, 30, 40, Some("1"));
-        story.delete(50, 60, "a", Some(3));
-        read(&mut story, 70, 80, None);
-        assert!(!broken(&story));
+    fn sequential_history_is_accepted() {
+        let mut scenario = Story::default();
+        scenario.put(10, 20, "a", "1", Some(2));
+        read(&mut scenario, 30, 40, Some("1"));
+        scenario.delete(50, 60, "a", Some(3));
+        read(&mut scenario, 70, 80, None);
+        assert!(!broken(&scenario));
     }
 
     #[test]
-    fn a_stale_read_is_found() {
-        let mut story = Story::default();
-        story.put(10, 20, "a", "1", Some(2));
-        story.put(30, 40, "a", "2", Some(3));
-        read(&mut story, 50, 60, Some("1"));
-        assert!(broken(&story));
+    fn stale_read_is_detected() {
+        let mut scenario = Story::default();
+        scenario.put(10, 20, "a", "1", Some(2));
+        scenario.put(30, 40, "a", "2", Some(3));
+        read(&mut scenario, 50, 60, Some("1"));
+        assert!(broken(&scenario));
     }
 
     #[test]
-    fn a_lost_write_is_found() {
-        let mut story = Story::default();
-        story.put(10, 20, "a", "1", Some(2));
-        read(&mut story, 30, 40, None);
-        assert!(broken(&story));
+    fn lost_write_is_detected() {
+        let mut scenario = Story::default();
+        scenario.put(10, 20, "a", "1", Some(2));
+        read(&mut scenario, 30, 40, None);
+        assert!(broken(&scenario));
     }
 
     #[test]
-    fn overlapping_writes_may_come_either_way_but_only_one_way() {
-        let mut story = Story::default();
-        story.put(10, 100, "a", "1", Some(2));
-        story.put(10, 100, "a", "2", Some(3));
-        read(&mut story, 110, 120, Some("1"));
-        assert!(!broken(&story));
-        read(&mut story, 130, 140, Some("2"));
-        assert!(broken(&story));
+    fn concurrent_writes_take_effect_in_one_order() {
+        let mut scenario = Story::default();
+        scenario.put(10, 100, "a", "1", Some(2));
+        scenario.put(10, 100, "a", "2", Some(3));
+        read(&mut scenario, 110, 120, Some("1"));
+        assert!(!broken(&scenario));
+
+        read(&mut scenario, 130, 140, Some("2"));
+        assert!(broken(&scenario));
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_come_late_or_never_but_not_twice() {
-        let mut story = Story::default();
-        story.put(10, 20, "a", "maybe", None);
-        story.put(30, 40, "a", "1", Some(2));
-        read(&mut story, 50, 60, Some("1"));
-        assert!(!broken(&story));
-        read(&mut story, 70, 80, Some("maybe"));
-        assert!(!broken(&story));
-        story.put(90, 95, "a", "2", Some(2));
-        assert!(!broken(&story));
-        read(&mut story, 100, 110, Some("maybe"));
-        assert!(broken(&story));
+    fn write_of_unknown_outcome_may_apply_at_most_once() {
+        let mut scenario = Story::default();
+        scenario.put(10, 20, "a", "maybe", None);
+        scenario.put(30, 40, "a", "1", Some(2));
+        read(&mut scenario, 50, 60, Some("1"));
+        assert!(!broken(&scenario));
+
+        read(&mut scenario, 70, 80, Some("maybe"));
+        assert!(!broken(&scenario));
+        scenario.put(90, 95, "a", "2", Some(2));
+        assert!(!broken(&scenario));
+
+        read(&mut scenario, 100, 110, Some("maybe"));
+        assert!(broken(&scenario));
     }
 
     #[test]
-    fn of_two_swaps_from_one_value_only_one_happens() {
-        let swap = |story: &mut Story, asked, value: &str| {
+    fn two_swaps_from_the_same_value_are_detected() {
+        let swap = |scenario: &mut Story, invoked_at, value: &str| {
             let action = Action::Swap {
                 key: text("a"),
                 unchanged_since: 2,
                 expected: Some(text("1")),
                 value: text(value),
             };
-            let told = Outcome::Done(Default::default(), Answer::Swapped);
-            story.ask(asked, asked + 50, action, told);
+            let outcome = Outcome::Done(Default::default(), Answer::Swapped);
+            scenario.ask(invoked_at, invoked_at + 50, action, outcome);
         };
-        let mut story = Story::default();
-        story.put(10, 20, "a", "1", Some(2));
-        swap(&mut story, 30, "2");
-        assert!(!broken(&story));
-        swap(&mut story, 40, "3");
-        assert!(broken(&story));
+
+        let mut scenario = Story::default();
+        scenario.put(10, 20, "a", "1", Some(2));
+        swap(&mut scenario, 30, "2");
+        assert!(!broken(&scenario));
+
+        swap(&mut scenario, 40, "3");
+        assert!(broken(&scenario));
     }
 
     #[test]
-    fn a_thousand_steps_of_eight_clients_are_decided() {
-        let mut story = Story::default();
+    fn history_of_a_thousand_steps_is_decided() {
+        let mut scenario = Story::default();
         let mut last = String::new();
         for round in 0..250 {
             let at = round * 100;
             for client in 0..3 {
                 last = format!("{round}.{client}");
                 // In every tenth round, only the last client gets a response.
-                let told = (round % 10 != 0 || client == 2).then_some(1);
-                story.put(at + client, at + 50 + client, "a", &last, told);
+                let revision = (round % 10 != 0 || client == 2).then_some(1);
+                scenario.put(at + client, at + 50 + client, "a", &last, revision);
             }
-            read(&mut story, at + 60, at + 70, Some(&last.clone()));
+            read(&mut scenario, at + 60, at + 70, Some(&last.clone()));
         }
-        assert!(!broken(&story));
-        read(&mut story, 99_000, 99_001, Some(&last));
-        assert!(!broken(&story));
+
+        assert!(!broken(&scenario));
+        read(&mut scenario, 99_000, 99_001, Some(&last));
+        assert!(!broken(&scenario));
     }
 }

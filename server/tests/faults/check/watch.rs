@@ -3,23 +3,23 @@
 //! across resumptions. A progress notification is sent only when it is true.
 
 use prost::bytes::Bytes;
-use tenure_proto::mvccpb::{Event, KeyValue, event::EventType};
+use tenure_proto::mvccpb::{Event, event::EventType};
 
 use super::{Finding, Law};
 use crate::chronicle::Chronicle;
 use crate::history::{Piece, Recording, Watch};
 
-pub fn check(recording: &Recording, chronicle: &Chronicle) -> Vec<Finding> {
+pub fn check(recording: &Recording, history: &Chronicle) -> Vec<Finding> {
     let mut findings = Vec::new();
     for watch in &recording.watches {
-        let told: Vec<Told> = chronicle.changes().iter().filter_map(|change| part(watch, change)).collect();
-        for piece in &watch.pieces {
-            if let Err(what) = follow(piece, &told, chronicle) {
+        let changes: Vec<Told> = history.changes().iter().filter_map(|change| part(watch, change)).collect();
+        for segment in &watch.pieces {
+            if let Err(message) = follow(segment, &changes, history) {
                 let name = &watch.name;
-                let member = piece.member;
+                let member = segment.member;
                 findings.push(Finding {
                     law: Law::Watch,
-                    what: format!("{name} from {} at member {member}: {what}", piece.from),
+                    what: format!("{name} from {} at member {member}: {message}", segment.from),
                 });
             }
         }
@@ -32,8 +32,8 @@ pub fn check(recording: &Recording, chronicle: &Chronicle) -> Vec<Finding> {
 type Told<'a> = (i64, Vec<&'a Event>);
 
 fn part<'a>(watch: &Watch, (revision, events): &'a (i64, Vec<Event>)) -> Option<Told<'a>> {
-    let mine: Vec<&Event> = events.iter().filter(|event| watch.covers(key(event))).collect();
-    (!mine.is_empty()).then_some((*revision, mine))
+    let in_range: Vec<&Event> = events.iter().filter(|event| watch.covers(key(event))).collect();
+    (!in_range.is_empty()).then_some((*revision, in_range))
 }
 
 fn key(event: &Event) -> &[u8] {
@@ -45,88 +45,97 @@ fn revision(event: &Event) -> i64 {
 }
 
 /// Compares the responses of one connection with the history.
-fn follow(piece: &Piece, told: &[Told<'_>], chronicle: &Chronicle) -> Result<(), String> {
-    let mut next = told.partition_point(|(revision, _)| *revision < piece.from);
-    for delivery in &piece.deliveries {
-        let asserted = delivery.header.revision;
+fn follow(segment: &Piece, changes: &[Told<'_>], history: &Chronicle) -> Result<(), String> {
+    let mut next = changes.partition_point(|(revision, _)| *revision < segment.from);
+    for delivery in &segment.deliveries {
+        let header_revision = delivery.header.revision;
         let mut rest = &delivery.events[..];
         while let Some(first) = rest.first() {
-            let at = revision(first);
-            let whole = rest.partition_point(|event| revision(event) == at);
-            let (events, behind) = rest.split_at(whole);
-            rest = behind;
-            let Some((expected, mine)) = told.get(next) else {
-                return Err(format!("was told of {at}, which never happened: {events:?}"));
+            let received = revision(first);
+            let count = rest.partition_point(|event| revision(event) == received);
+            let (events, tail) = rest.split_at(count);
+            rest = tail;
+
+            let Some((expected, expected_events)) = changes.get(next) else {
+                return Err(format!("received {received}, which never happened: {events:?}"));
             };
-            if at < *expected {
-                return Err(format!("was told of {at} once more, or of what did not happen: {events:?}"));
-            }
-            if at > *expected {
+            if received < *expected {
                 return Err(format!(
-                    "was told of {at} when {expected} was due, which was left out: {mine:?}"
+                    "received {received} once more, or it is not in the history: {events:?}"
                 ));
             }
-            if events.len() != mine.len() {
-                return Err(format!("was told of {} events of {at}, which has {}", events.len(), mine.len()));
+            if received > *expected {
+                return Err(format!(
+                    "received {received} when {expected} was due, which was left out: {expected_events:?}"
+                ));
             }
-            for (event, right) in events.iter().zip(mine) {
-                if event.kv != right.kv || event.r#type != right.r#type {
-                    return Err(format!("was told {event:?}, but what happened is {right:?}"));
+            if events.len() != expected_events.len() {
+                return Err(format!(
+                    "received {} events of {received}, which has {}",
+                    events.len(),
+                    expected_events.len()
+                ));
+            }
+
+            for (event, expected_event) in events.iter().zip(expected_events) {
+                if event.kv != expected_event.kv || event.r#type != expected_event.r#type {
+                    return Err(format!("received {event:?}, but the history has {expected_event:?}"));
                 }
-                let before = chronicle.at(key(event), at - 1);
-                if !same(event.prev_kv.as_ref(), before) {
+                let before = history.at(key(event), received - 1);
+                if event.prev_kv.as_ref() != before {
                     return Err(format!(
-                        "was told of {at} that before it was {:?}, not {before:?}",
+                        "received {received} with the previous value {:?}, expected {before:?}",
                         event.prev_kv
                     ));
                 }
             }
-            if at > asserted {
-                return Err(format!("was told of {at} under a header of {asserted}"));
+
+            if received > header_revision {
+                return Err(format!("received {received} under a header of {header_revision}"));
             }
             next += 1;
         }
+
+        // A progress notification must not pass an undelivered event.
         if delivery.events.is_empty()
-            && let Some((expected, _)) = told.get(next)
-            && *expected <= asserted
+            && let Some((expected, _)) = changes.get(next)
+            && *expected <= header_revision
         {
-            return Err(format!("was told that it has come to {asserted}, but {expected} was never told"));
+            return Err(format!(
+                "received progress to {header_revision}, but {expected} was never delivered"
+            ));
         }
     }
     Ok(())
-}
-
-fn same(told: Option<&KeyValue>, before: Option<&KeyValue>) -> bool {
-    told == before
 }
 
 /// Checks that each connection resumed where the previous one ended. A violation is an error of the
 /// recording client, not of the server.
 fn resumption(watch: &Watch) -> Option<Finding> {
     let mut next = watch.pieces.first()?.from;
-    for piece in &watch.pieces {
-        if piece.from != next {
-            let what = format!("{} resumed at {} instead of {next}", watch.name, piece.from);
-            return Some(Finding { law: Law::Watch, what });
+    for segment in &watch.pieces {
+        if segment.from != next {
+            let message = format!("{} resumed at {} instead of {next}", watch.name, segment.from);
+            return Some(Finding { law: Law::Watch, what: message });
         }
-        let last = piece.deliveries.iter().flat_map(|delivery| &delivery.events).map(revision).max();
+        let last = segment.deliveries.iter().flat_map(|delivery| &delivery.events).map(revision).max();
         next = last.map_or(next, |last| last + 1);
     }
     None
 }
 
 /// Returns the last revision that a watch received, or 0 if there is none.
-pub fn told_up_to(pieces: &[Piece]) -> i64 {
-    let deliveries = pieces.iter().flat_map(|piece| &piece.deliveries);
+pub fn told_up_to(segments: &[Piece]) -> i64 {
+    let deliveries = segments.iter().flat_map(|segment| &segment.deliveries);
     deliveries.flat_map(|delivery| &delivery.events).map(revision).max().unwrap_or(0)
 }
 
 /// Returns the first revision in the watch's range that it never received, or `None` if it received
 /// all.
-pub fn left_out(watch: &Watch, chronicle: &Chronicle) -> Option<i64> {
+pub fn left_out(watch: &Watch, history: &Chronicle) -> Option<i64> {
     let last = told_up_to(&watch.pieces);
-    let behind = chronicle.changes().iter().filter(|(revision, _)| *revision > last);
-    behind.filter_map(|change| part(watch, change)).map(|(revision, _)| revision).next()
+    let later = history.changes().iter().filter(|(revision, _)| *revision > last);
+    later.filter_map(|change| part(watch, change)).map(|(revision, _)| revision).next()
 }
 
 /// Returns the keys that the events delete.
@@ -142,76 +151,77 @@ mod tests {
     use crate::history::{Delivery, Header};
 
     fn story() -> Story {
-        let mut story = Story::default();
-        story.happened(2, "a", Some("1"));
-        story.happened(3, "b", Some("1"));
-        story.happened(4, "a", None);
-        story.happened(4, "b", None);
-        story.happened(5, "a", Some("2"));
-        story
+        let mut scenario = Story::default();
+        scenario.happened(2, "a", Some("1"));
+        scenario.happened(3, "b", Some("1"));
+        scenario.happened(4, "a", None);
+        scenario.happened(4, "b", None);
+        scenario.happened(5, "a", Some("2"));
+        scenario
     }
 
     /// Returns the correct responses of a watch, one for each revision.
-    fn deliveries(story: &Story) -> Vec<Delivery> {
-        let chronicle = story.chronicle();
+    fn deliveries(scenario: &Story) -> Vec<Delivery> {
+        let history = scenario.chronicle();
         let deliver = |(revision, events): &(i64, Vec<Event>)| {
             let mut events = events.clone();
             for event in &mut events {
-                event.prev_kv = chronicle.at(key(event), revision - 1).cloned();
+                event.prev_kv = history.at(key(event), revision - 1).cloned();
             }
             Delivery { at: 0, header: Header { revision: *revision, term: 1 }, events }
         };
-        chronicle.changes().iter().map(deliver).collect()
+        history.changes().iter().map(deliver).collect()
     }
 
     fn verdict(change: impl FnOnce(&mut Vec<Delivery>)) -> Vec<String> {
-        let story = story();
-        let mut deliveries = deliveries(&story);
+        let scenario = story();
+        let mut deliveries = deliveries(&scenario);
         change(&mut deliveries);
         verdict_of(vec![Piece { member: 0, from: 1, deliveries }])
     }
 
-    fn verdict_of(pieces: Vec<Piece>) -> Vec<String> {
-        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), pieces };
+    fn verdict_of(segments: Vec<Piece>) -> Vec<String> {
+        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), pieces: segments };
         let recording = Recording { operations: Vec::new(), watches: vec![watch] };
         check(&recording, &story().chronicle()).into_iter().map(|finding| finding.what).collect()
     }
 
-    fn must_find(verdict: Vec<String>, what: &str) {
-        assert!(verdict.iter().any(|finding| finding.contains(what)), "looked for {what:?} in {verdict:#?}");
-    }
-
-    #[test]
-    fn the_whole_story_passes() {
-        assert_eq!(verdict(|_| {}), Vec::<String>::new());
-        // One response may contain several revisions.
-        let together = |deliveries: &mut Vec<Delivery>| {
-            let events = deliveries.iter().flat_map(|delivery| delivery.events.clone()).collect();
-            *deliveries = vec![Delivery { at: 0, header: Header { revision: 5, term: 1 }, events }];
-        };
-        assert_eq!(verdict(together), Vec::<String>::new());
-    }
-
-    #[test]
-    fn a_dropped_event_is_found() {
-        must_find(verdict(|deliveries| drop(deliveries.remove(1))), "when 3 was due");
-    }
-
-    #[test]
-    fn a_repeated_event_is_found() {
-        must_find(
-            verdict(|deliveries| deliveries.insert(1, deliveries[0].clone())),
-            "was told of 2 once more",
+    fn must_find(findings: Vec<String>, expected: &str) {
+        assert!(
+            findings.iter().any(|finding| finding.contains(expected)),
+            "looked for {expected:?} in {findings:#?}"
         );
     }
 
     #[test]
-    fn a_wrong_order_is_found() {
+    fn complete_delivery_is_accepted() {
+        assert_eq!(verdict(|_| {}), Vec::<String>::new());
+
+        // One response may contain several revisions.
+        let merge = |deliveries: &mut Vec<Delivery>| {
+            let events = deliveries.iter().flat_map(|delivery| delivery.events.clone()).collect();
+            *deliveries = vec![Delivery { at: 0, header: Header { revision: 5, term: 1 }, events }];
+        };
+        assert_eq!(verdict(merge), Vec::<String>::new());
+    }
+
+    #[test]
+    fn dropped_event_is_detected() {
+        must_find(verdict(|deliveries| drop(deliveries.remove(1))), "when 3 was due");
+    }
+
+    #[test]
+    fn repeated_event_is_detected() {
+        must_find(verdict(|deliveries| deliveries.insert(1, deliveries[0].clone())), "received 2 once more");
+    }
+
+    #[test]
+    fn reordered_events_are_detected() {
         must_find(verdict(|deliveries| deliveries.swap(0, 1)), "when 2 was due");
     }
 
     #[test]
-    fn a_torn_revision_is_found() {
+    fn split_revision_is_detected() {
         let tear = |deliveries: &mut Vec<Delivery>| {
             let mut half = deliveries[2].clone();
             half.events.remove(0);
@@ -222,30 +232,32 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_event_is_found() {
-        let lie = |deliveries: &mut Vec<Delivery>| {
+    fn altered_event_is_detected() {
+        let change_value = |deliveries: &mut Vec<Delivery>| {
             deliveries[0].events[0].kv.as_mut().unwrap().value = text("lie");
         };
-        must_find(verdict(lie), "but what happened is");
-        let forget = |deliveries: &mut Vec<Delivery>| deliveries[2].events[0].prev_kv = None;
-        must_find(verdict(forget), "that before it was None");
+        must_find(verdict(change_value), "but the history has");
+
+        let drop_prev_kv = |deliveries: &mut Vec<Delivery>| deliveries[2].events[0].prev_kv = None;
+        must_find(verdict(drop_prev_kv), "with the previous value None");
     }
 
     #[test]
-    fn progress_told_too_early_is_found() {
-        let progress = |place, revision| {
+    fn premature_progress_notification_is_detected() {
+        let progress = |index, revision| {
             move |deliveries: &mut Vec<Delivery>| {
                 let header = Header { revision, term: 1 };
-                deliveries.insert(place, Delivery { at: 0, header, events: Vec::new() });
+                deliveries.insert(index, Delivery { at: 0, header, events: Vec::new() });
             }
         };
+
         assert_eq!(verdict(progress(2, 3)), Vec::<String>::new());
-        must_find(verdict(progress(2, 4)), "4 was never told");
+        must_find(verdict(progress(2, 4)), "4 was never delivered");
     }
 
     #[test]
-    fn a_watch_resumes_where_it_was() {
-        let pieces = |from| {
+    fn gap_at_resumption_is_detected() {
+        let segments = |from| {
             let mut first = deliveries(&story());
             let second = first.split_off(2);
             vec![
@@ -253,20 +265,22 @@ mod tests {
                 Piece { member: 1, from, deliveries: second },
             ]
         };
-        assert_eq!(verdict_of(pieces(4)), Vec::<String>::new());
-        must_find(verdict_of(pieces(5)), "resumed at 5 instead of 4");
-        let mut lost = pieces(4);
+
+        assert_eq!(verdict_of(segments(4)), Vec::<String>::new());
+        must_find(verdict_of(segments(5)), "resumed at 5 instead of 4");
+
+        let mut lost = segments(4);
         lost[1].deliveries.remove(0);
         must_find(verdict_of(lost), "when 4 was due");
     }
 
     #[test]
-    fn what_was_never_told_is_known() {
-        let story = story();
-        let mut deliveries = deliveries(&story);
+    fn undelivered_last_revision_is_reported() {
+        let scenario = story();
+        let mut deliveries = deliveries(&scenario);
         deliveries.pop();
-        let pieces = vec![Piece { member: 0, from: 1, deliveries }];
-        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), pieces };
-        assert_eq!(left_out(&watch, &story.chronicle()), Some(5));
+        let segments = vec![Piece { member: 0, from: 1, deliveries }];
+        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), pieces: segments };
+        assert_eq!(left_out(&watch, &scenario.chronicle()), Some(5));
     }
 }

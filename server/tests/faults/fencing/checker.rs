@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// State of an element.
+/// State of an element. The variants' names are part of the journal format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
     /// The holder has the lock and has read the set.
@@ -43,30 +43,33 @@ pub struct Verdict {
 
 pub fn judge(entries: &[Entry], sets: &[BTreeSet<String>], guarded: bool) -> Verdict {
     let mut verdict = Verdict::default();
-    for Entry { what, set, element, .. } in entries {
-        let there = sets[*set].contains(element);
-        match what {
+    for Entry { what: state, set, element, .. } in entries {
+        let present = sets[*set].contains(element);
+        match state {
             What::Holds => {}
             What::Wrote => {
                 verdict.acknowledged += 1;
-                if !there {
+                if !present {
                     verdict.lost.push(element.clone());
                 }
             }
             What::Refused => {
                 verdict.refused += 1;
-                if there {
+                if present {
                     verdict.wrong.push(format!("{element} was refused and is in set {set}"));
                 }
             }
             What::Unsure => {
                 verdict.unsure += 1;
-                verdict.unsure_there += usize::from(there);
+                verdict.unsure_there += usize::from(present);
             }
         }
     }
+
     if guarded {
-        (0..sets.len()).for_each(|set| verdict.wrong.extend(overlaps(entries, set)));
+        for set in 0..sets.len() {
+            verdict.wrong.extend(overlaps(entries, set));
+        }
     }
     verdict
 }
@@ -76,6 +79,7 @@ pub fn judge(entries: &[Entry], sets: &[BTreeSet<String>], guarded: bool) -> Ver
 fn overlaps(entries: &[Entry], set: usize) -> Vec<String> {
     let of_set = || entries.iter().filter(|entry| entry.set == set);
     let tokens: BTreeSet<i64> = of_set().map(|entry| entry.token).collect();
+
     let written = of_set().filter(|entry| entry.what == What::Wrote);
     let overlapped = written.filter_map(|entry| {
         let other = tokens.range(entry.token + 1..entry.revision).next()?;
@@ -86,8 +90,8 @@ fn overlaps(entries: &[Entry], set: usize) -> Vec<String> {
 
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Entry { what, set, element, token, revision } = self;
-        write!(f, "{what:?} {set} {element} {token} {revision}")
+        let Entry { what: state, set, element, token, revision } = self;
+        write!(f, "{state:?} {set} {element} {token} {revision}")
     }
 }
 
@@ -95,10 +99,10 @@ impl Entry {
     /// Returns `None` if the line is incomplete.
     pub fn parse(line: &str) -> Option<Entry> {
         let words: Vec<&str> = line.split(' ').collect();
-        let [what, set, element, token, revision] = words[..] else { return None };
+        let [state, set, element, token, revision] = words[..] else { return None };
         let all = [What::Holds, What::Wrote, What::Refused, What::Unsure];
         Some(Entry {
-            what: all.into_iter().find(|one| format!("{one:?}") == what)?,
+            what: all.into_iter().find(|candidate| format!("{candidate:?}") == state)?,
             set: set.parse().ok()?,
             element: element.to_owned(),
             token: token.parse().ok()?,
@@ -109,36 +113,45 @@ impl Entry {
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Verdict { lost, wrong, acknowledged, refused, unsure, unsure_there } = self;
+        let Verdict {
+            lost,
+            wrong: violations,
+            acknowledged,
+            refused: error,
+            unsure: unknown,
+            unsure_there: unknown_present,
+        } = self;
         write!(
             f,
-            "{acknowledged} acknowledged, {} of them lost; {refused} refused; {unsure} without an answer, {unsure_there} of them \
-             there; {} other findings",
+            "{acknowledged} acknowledged, {} of them lost; {error} refused; {unknown} without a response, {unknown_present} of them \
+             present; {} other findings",
             lost.len(),
-            wrong.len()
+            violations.len()
         )
     }
 }
 
 #[test]
-fn the_judge_of_sets_finds_what_is_lost_what_was_refused_and_who_overlaps() {
-    let entry = |what, element: &str, token, revision| Entry {
-        what,
+fn checker_detects_lost_refused_and_overlapping_writes() {
+    let entry = |state, element: &str, token, revision| Entry {
+        what: state,
         set: 0,
         element: element.to_owned(),
         token,
         revision,
     };
-    let there: BTreeSet<String> = ["a", "refused", "b"].map(str::to_owned).into();
-    let right = [entry(What::Wrote, "a", 3, 4), entry(What::Wrote, "b", 6, 7)];
-    let verdict = judge(&right, std::slice::from_ref(&there), true);
+    let present: BTreeSet<String> = ["a", "refused", "b"].map(str::to_owned).into();
+
+    let valid = [entry(What::Wrote, "a", 3, 4), entry(What::Wrote, "b", 6, 7)];
+    let verdict = judge(&valid, std::slice::from_ref(&present), true);
     assert!(verdict.lost.is_empty() && verdict.wrong.is_empty());
-    let wrong = [
+
+    let invalid = [
         entry(What::Wrote, "a", 3, 9),
         entry(What::Wrote, "b", 6, 7),
         entry(What::Refused, "refused", 10, 0),
         entry(What::Wrote, "lost", 12, 13),
     ];
-    let verdict = judge(&wrong, &[there], true);
+    let verdict = judge(&invalid, &[present], true);
     assert_eq!((verdict.lost, verdict.wrong.len()), (vec!["lost".to_owned()], 2));
 }

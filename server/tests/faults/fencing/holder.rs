@@ -26,13 +26,13 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::SETS;
-use super::judge::{Entry, What};
+use super::checker::{Entry, What};
 use crate::caller::connect;
 
 /// Environment variable with the holder's parameters; see [`Orders`].
 pub const ORDERS: &str = "TENURE_HOLDER";
 /// Name of the test that calls [`run`] instead of testing if [`ORDERS`] is set.
-pub const NAME: &str = "honest::no_acknowledged_element_is_lost_with_the_guard";
+pub const NAME: &str = "fencing::no_acknowledged_element_is_lost_with_the_guard";
 /// Shortest TTL that the servers grant at their election timeout.
 const TTL_S: i64 = 2;
 /// Time limit for one call. A killed member never responds.
@@ -56,24 +56,26 @@ pub fn key(set: usize) -> String {
     format!("set {set}")
 }
 
-/// Runs a holder until its standard input is closed. `orders` is the value of [`ORDERS`].
-pub async fn run(orders: &str) {
-    let orders = Orders::parse(orders);
-    let over = Arc::new(AtomicBool::new(false));
-    let heard = over.clone();
+/// Runs a holder until its standard input is closed. `config` is the value of [`ORDERS`].
+pub async fn run(config: &str) {
+    let config = Orders::parse(config);
+    let stop = Arc::new(AtomicBool::new(false));
+    let stop_signal = stop.clone();
     // The parent process closes this input to end the holder. It is also closed if the parent dies.
     std::thread::spawn(move || {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
-        heard.store(true, Ordering::Relaxed);
+        stop_signal.store(true, Ordering::Relaxed);
     });
-    let journal = File::options().append(true).open(&orders.journal).unwrap();
-    let chance = StdRng::seed_from_u64(orders.seed ^ (orders.number as u64) << 32 ^ orders.life as u64);
-    let at = orders.number;
-    let mut holder = Holder { orders, journal, chance, at, channel: None };
-    let mut made = 0;
-    while !over.load(Ordering::Relaxed) {
-        made += 1;
-        if holder.add(made).await.is_none() {
+
+    let journal = File::options().append(true).open(&config.journal).unwrap();
+    let rng = StdRng::seed_from_u64(config.seed ^ (config.number as u64) << 32 ^ config.life as u64);
+    let endpoint_index = config.number;
+    let mut holder = Holder { orders: config, journal, chance: rng, at: endpoint_index, channel: None };
+
+    let mut sequence = 0;
+    while !stop.load(Ordering::Relaxed) {
+        sequence += 1;
+        if holder.add(sequence).await.is_none() {
             // Tries another member, which may be reachable.
             holder.at += 1;
             holder.channel = None;
@@ -85,18 +87,18 @@ pub async fn run(orders: &str) {
 impl Orders {
     /// Returns the parameters as text for the environment variable.
     pub fn text(&self) -> String {
-        let Orders { number, life, seed, guarded, journal, endpoints } = self;
-        format!("{number} {life} {seed} {guarded} {journal} {}", endpoints.join(" "))
+        let Orders { number, life: restarts, seed, guarded, journal, endpoints } = self;
+        format!("{number} {restarts} {seed} {guarded} {journal} {}", endpoints.join(" "))
     }
 
     fn parse(text: &str) -> Orders {
         let words: Vec<&str> = text.split(' ').collect();
-        let [number, life, seed, guarded, journal, ref endpoints @ ..] = words[..] else {
+        let [number, restarts, seed, guarded, journal, ref endpoints @ ..] = words[..] else {
             panic!("{ORDERS} is too short: {text}");
         };
         Orders {
             number: number.parse().unwrap(),
-            life: life.parse().unwrap(),
+            life: restarts.parse().unwrap(),
             seed: seed.parse().unwrap(),
             guarded: guarded.parse().unwrap(),
             journal: journal.to_owned(),
@@ -114,21 +116,20 @@ struct Holder {
     channel: Option<Channel>,
 }
 
-/// Result of a call; `None` if it failed or timed out.
-type Tried<T> = Option<T>;
-
 impl Holder {
     /// Acquires a lock under a new session, adds an element to its set, and releases the lock
     /// unless a call fails.
-    async fn add(&mut self, made: usize) -> Tried<()> {
+    async fn add(&mut self, sequence: usize) -> Option<()> {
         let channel = self.channel().await?;
-        let element = format!("{}.{}-{made}", self.orders.number, self.orders.life);
+        let element = format!("{}.{}-{sequence}", self.orders.number, self.orders.life);
         let session = i64::from(self.chance.random_range(1..i32::MAX)) << 8 | self.orders.number as i64;
         let mut lease = LeaseClient::new(channel.clone());
         answered(lease.lease_grant(LeaseGrantRequest { id: session, ttl: TTL_S })).await?;
-        let renewing = tokio::spawn(renew(lease.clone(), session));
+
+        let renewal = tokio::spawn(renew(lease.clone(), session));
         let added = self.hold(channel, session, element).await;
-        renewing.abort();
+        renewal.abort();
+
         // About one in ten sessions is left to expire.
         if self.chance.random_bool(0.9) {
             let _ = answered(lease.lease_revoke(LeaseRevokeRequest { id: session })).await;
@@ -136,16 +137,18 @@ impl Holder {
         added
     }
 
-    async fn hold(&mut self, channel: Channel, session: i64, element: String) -> Tried<()> {
+    async fn hold(&mut self, channel: Channel, session: i64, element: String) -> Option<()> {
         let set = self.chance.random_range(0..SETS);
         let mut locks = LocksClient::new(channel.clone());
         let grant = acquire(&mut locks, set, session).await?;
+
         let mut kv = KvClient::new(channel);
         let read = answered(kv.range(RangeRequest { key: key(set).into(), ..Default::default() })).await?;
         let before = read.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap());
         let mut entry = Entry { what: What::Holds, set, element, token: grant.token, revision: 0 };
         self.note(&entry);
         sleep(Duration::from_millis(self.chance.random_range(0..THOUGHT_MAX_MS))).await;
+
         let mut request = Request::new(PutRequest {
             key: key(set).into(),
             value: format!("{} {}", before.unwrap_or_default(), entry.element).into(),
@@ -154,9 +157,10 @@ impl Holder {
         if self.orders.guarded {
             request.metadata_mut().insert("tenure-guard", grant.guard?.text.parse().ok()?);
         }
+
         entry.what = match timeout(CALL_BOUND, kv.put(request)).await {
-            Ok(Ok(told)) => {
-                entry.revision = told.into_inner().header.unwrap_or_default().revision;
+            Ok(Ok(response)) => {
+                entry.revision = response.into_inner().header.unwrap_or_default().revision;
                 What::Wrote
             }
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => What::Refused,
@@ -167,11 +171,12 @@ impl Holder {
         if entry.what == What::Unsure {
             return None;
         }
+
         let release = ReleaseLockRequest { name: key(set), token: grant.token, ..Default::default() };
         answered(locks.release(release)).await.map(|_| ())
     }
 
-    async fn channel(&mut self) -> Tried<Channel> {
+    async fn channel(&mut self) -> Option<Channel> {
         if self.channel.is_none() {
             self.channel = connect(&self.orders.endpoints[self.at % self.orders.endpoints.len()]).await;
         }
@@ -185,7 +190,7 @@ impl Holder {
     }
 }
 
-async fn acquire(locks: &mut LocksClient<Channel>, set: usize, session_id: i64) -> Tried<LockGrant> {
+async fn acquire(locks: &mut LocksClient<Channel>, set: usize, session_id: i64) -> Option<LockGrant> {
     let request = AcquireLockRequest {
         locks: vec![LockSpec { name: key(set), ..LockSpec::default() }],
         session_id,
@@ -193,20 +198,21 @@ async fn acquire(locks: &mut LocksClient<Channel>, set: usize, session_id: i64) 
         wait_ms: Some(20_000),
         ..AcquireLockRequest::default()
     };
-    let answer = timeout(Duration::from_secs(30), locks.acquire(request)).await.ok()?.ok()?.into_inner();
-    if answer.outcome() != Outcome::Granted { None } else { answer.grants.into_iter().next() }
+
+    let response = timeout(Duration::from_secs(30), locks.acquire(request)).await.ok()?.ok()?.into_inner();
+    if response.outcome() != Outcome::Granted { None } else { response.grants.into_iter().next() }
 }
 
 async fn renew(mut lease: LeaseClient<Channel>, id: i64) {
     loop {
         sleep(RENEWAL_PAUSE).await;
-        let beats = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
-        if let Ok(Ok(answers)) = timeout(CALL_BOUND, lease.lease_keep_alive(beats)).await {
-            let _ = timeout(CALL_BOUND, answers.into_inner().message()).await;
+        let requests = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
+        if let Ok(Ok(responses)) = timeout(CALL_BOUND, lease.lease_keep_alive(requests)).await {
+            let _ = timeout(CALL_BOUND, responses.into_inner().message()).await;
         }
     }
 }
 
-async fn answered<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Tried<T> {
+async fn answered<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Option<T> {
     Some(timeout(CALL_BOUND, call).await.ok()?.ok()?.into_inner())
 }

@@ -10,9 +10,9 @@
 //! The short form takes half a minute. `TENURE_LONG=1` runs for half an hour, or for
 //! `TENURE_SECONDS`.
 
-mod company;
+mod checker;
 mod holder;
-mod judge;
+mod holders;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ use crate::cluster::{Cluster, Design, Facility};
 use crate::fault::Fault;
 use crate::probe::{all_serve, leader};
 use crate::{ONE_AT_A_TIME, fault};
-use company::Company;
-use judge::{Verdict, judge};
+use checker::{Verdict, judge};
+use holders::Company;
 use tenure_harness::Launch;
 
 const MEMBERS: usize = 3;
@@ -52,7 +52,7 @@ const ANSWER_BOUND: Duration = Duration::from_secs(30);
 async fn no_acknowledged_element_is_lost_with_the_guard() {
     // The holders are child processes that run this test again.
     match std::env::var(holder::ORDERS) {
-        Ok(orders) => holder::run(&orders).await,
+        Ok(config) => holder::run(&config).await,
         Err(_) => assert_guard_protects(&[]).await,
     }
 }
@@ -64,29 +64,29 @@ async fn guard_protects_through_partitions_and_clock_jumps() {
 }
 
 async fn assert_guard_protects(facilities: &[Facility]) {
-    let _alone = ONE_AT_A_TIME.lock().await;
+    let _exclusive = ONE_AT_A_TIME.lock().await;
     // Repeats the run until the guard has refused at least one write.
     for _ in 0..3 {
         let verdict = run(true, time(), facilities).await;
-        assert!(verdict.lost.is_empty(), "acknowledged, and gone: {:?}", verdict.lost);
+        assert!(verdict.lost.is_empty(), "acknowledged elements are missing: {:?}", verdict.lost);
         assert!(verdict.wrong.is_empty(), "{:#?}", verdict.wrong);
         if verdict.acknowledged > 0 && verdict.refused > 0 {
             return;
         }
     }
-    panic!("it was too easy: nobody came too late");
+    panic!("no run had both an acknowledged write and one that the guard refused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn elements_are_lost_without_the_guard() {
-    let _alone = ONE_AT_A_TIME.lock().await;
+    let _exclusive = ONE_AT_A_TIME.lock().await;
     // Repeats the run until an element is lost because a holder wrote too late.
     for _ in 0..5 {
         if !run(false, Duration::from_secs(15), &[]).await.lost.is_empty() {
             return;
         }
     }
-    panic!("nothing was lost: the test does not bite");
+    panic!("no element was lost without the guard, so the guarded test proves nothing");
 }
 
 fn time() -> Duration {
@@ -94,23 +94,26 @@ fn time() -> Duration {
     Duration::from_secs(seconds.unwrap_or(if tenure_harness::long() { 1_800 } else { 25 }))
 }
 
-/// Lets holders add elements for `time` while they and the members are disturbed, then compares the
-/// sets with the holders' journals.
-async fn run(guarded: bool, time: Duration, facilities: &[Facility]) -> Verdict {
+/// Lets holders add elements for `duration` while they and the members are disturbed, then compares
+/// the sets with the holders' journals.
+async fn run(guarded: bool, duration: Duration, facilities: &[Facility]) -> Verdict {
     let seed = tenure_harness::seed();
-    eprintln!("TENURE_SEED={seed}, {} the guard, for {time:?}", if guarded { "with" } else { "without" });
-    let mut chance = StdRng::seed_from_u64(seed);
+    eprintln!("TENURE_SEED={seed}, {} the guard, for {duration:?}", if guarded { "with" } else { "without" });
+
+    let mut rng = StdRng::seed_from_u64(seed);
     let program = Launch::program_under_test();
-    let design = Design { program, members: MEMBERS, guests: HOLDERS, environment: Vec::new() };
-    let mut cluster = Cluster::start(&design, facilities);
-    all_serve(&mut cluster).await.unwrap_or_else(|finding| panic!("at the beginning {finding}"));
-    let company = Company::start(&cluster, guarded, seed);
-    let over = Arc::new(AtomicBool::new(false));
-    let disturbing = tokio::spawn(company.disturb(over.clone(), StdRng::seed_from_u64(!seed)));
-    disturb_members(&mut cluster, facilities, &mut chance, seed, Instant::now() + time).await;
-    over.store(true, Ordering::Relaxed);
-    let (entries, disturbed) = disturbing.await.unwrap().finish().await;
-    eprintln!("  {disturbed}");
+    let config = Design { program, members: MEMBERS, guests: HOLDERS, environment: Vec::new() };
+    let mut cluster = Cluster::start(&config, facilities);
+    all_serve(&mut cluster).await.unwrap_or_else(|finding| panic!("before any fault: {finding}"));
+
+    let holders = Company::start(&cluster, guarded, seed);
+    let stop = Arc::new(AtomicBool::new(false));
+    let disturber = tokio::spawn(holders.disturb(stop.clone(), StdRng::seed_from_u64(!seed)));
+    disturb_members(&mut cluster, facilities, &mut rng, seed, Instant::now() + duration).await;
+    stop.store(true, Ordering::Relaxed);
+    let (entries, disturbances) = disturber.await.unwrap().finish().await;
+    eprintln!("  {disturbances}");
+
     let mut sets = Vec::new();
     for set in 0..SETS {
         sets.push(read(&cluster, set).await);
@@ -123,77 +126,87 @@ async fn run(guarded: bool, time: Duration, facilities: &[Facility]) -> Verdict 
     verdict
 }
 
-/// Injects all faults that `facilities` allow in random order until `end`. Holders may be cut off
-/// during each fault as well.
+/// Injects all faults that `facilities` allow in random order until `deadline`. Holders may be cut
+/// off during each fault as well.
 async fn disturb_members(
     cluster: &mut Cluster,
     facilities: &[Facility],
-    chance: &mut StdRng,
+    rng: &mut StdRng,
     seed: u64,
-    end: Instant,
+    deadline: Instant,
 ) {
     let endpoints = cluster.endpoints();
-    let mut left = Vec::new();
-    let mut done = 0;
+    let mut remaining = Vec::new();
+    let mut injected = 0;
     let possible: Vec<Fault> = fault::ALL
         .iter()
         .copied()
         .filter(|fault| fault.needs().iter().all(|facility| facilities.contains(facility)))
         .collect();
-    while Instant::now() < end {
-        if left.is_empty() {
-            left.clone_from(&possible);
-            left.shuffle(chance);
+
+    while Instant::now() < deadline {
+        if remaining.is_empty() {
+            remaining.clone_from(&possible);
+            remaining.shuffle(rng);
         }
-        let fault = left.pop().expect("killing is possible everywhere");
+        let fault = remaining.pop().expect("kill faults need no facility");
+
         sleep(CALM).await;
         let leader = leader(&endpoints).await.unwrap_or(0);
-        let cut = cut_holders(cluster, leader, chance);
-        let what = fault.inflict(cluster, leader, LASTING, chance).await;
+        let cut = cut_holders(cluster, leader, rng);
+        let description = fault.inflict(cluster, leader, LASTING, rng).await;
+
         if let Some(network) = &mut cluster.network {
             network.heal();
         }
         cluster.revive();
-        done += 1;
-        eprintln!("  {done}: {fault:?}: {what}{cut}");
+        injected += 1;
+        eprintln!("  {injected}: {fault:?}: {description}{cut}");
+
         if let Err(finding) = all_serve(cluster).await {
             cluster.keep_logs(seed);
             panic!("after {fault:?} {finding}");
         }
-        compact(&endpoints[chance.random_range(0..MEMBERS)]).await;
+        compact(&endpoints[rng.random_range(0..MEMBERS)]).await;
     }
 }
 
 /// In most cases, cuts one holder off from all members and another from the leader, until the
 /// network is healed.
-fn cut_holders(cluster: &mut Cluster, leader: usize, chance: &mut StdRng) -> String {
+fn cut_holders(cluster: &mut Cluster, leader: usize, rng: &mut StdRng) -> String {
     let Some(network) = &mut cluster.network else { return String::new() };
-    if chance.random_bool(0.3) {
+    if rng.random_bool(0.3) {
         return String::new();
     }
-    let alone = MEMBERS + chance.random_range(0..HOLDERS);
-    (0..MEMBERS).for_each(|member| network.cut(alone, member));
-    let other = MEMBERS + chance.random_range(0..HOLDERS);
+
+    let isolated = MEMBERS + rng.random_range(0..HOLDERS);
+    for member in 0..MEMBERS {
+        network.cut(isolated, member);
+    }
+    let other = MEMBERS + rng.random_range(0..HOLDERS);
     network.cut(other, leader);
-    format!("; holder {} cut off, holder {} from the leader", alone - MEMBERS, other - MEMBERS)
+    format!("; holder {} cut off, holder {} from the leader", isolated - MEMBERS, other - MEMBERS)
 }
 
 /// Compacts the history. Each old version of a set is as long as the set, and none is needed.
 async fn compact(endpoint: &str) {
     let Some(channel) = connect(endpoint).await else { return };
     let mut kv = KvClient::new(channel);
-    let look = RangeRequest { key: holder::key(0).into(), count_only: true, ..RangeRequest::default() };
-    let Ok(Ok(told)) = timeout(ANSWER_BOUND, kv.range(look)).await else { return };
-    let revision = told.into_inner().header.unwrap_or_default().revision;
+    let request = RangeRequest { key: holder::key(0).into(), count_only: true, ..RangeRequest::default() };
+    let Ok(Ok(response)) = timeout(ANSWER_BOUND, kv.range(request)).await else { return };
+    let revision = response.into_inner().header.unwrap_or_default().revision;
+
     // An error or a timeout is harmless, for example if the revision was already compacted.
     let _ = timeout(ANSWER_BOUND, kv.compact(CompactionRequest { revision, physical: false })).await;
 }
 
 async fn read(cluster: &Cluster, set: usize) -> BTreeSet<String> {
-    let channel = connect(&cluster.members[0].endpoint).await.expect("it has just served");
-    let read = RangeRequest { key: holder::key(set).into(), ..RangeRequest::default() };
-    let told = timeout(ANSWER_BOUND, KvClient::new(channel).range(read)).await.expect("it has just served");
-    let kvs = told.unwrap().into_inner().kvs;
+    let channel = connect(&cluster.members[0].endpoint).await.expect("the member is serving");
+    let request = RangeRequest { key: holder::key(set).into(), ..RangeRequest::default() };
+    let response =
+        timeout(ANSWER_BOUND, KvClient::new(channel).range(request)).await.expect("the member is serving");
+
+    let kvs = response.unwrap().into_inner().kvs;
     let text = kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()).unwrap_or_default();
     text.split_whitespace().map(str::to_owned).collect()
 }

@@ -18,8 +18,8 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::HOLDERS;
+use super::checker::{Entry, What};
 use super::holder::{self, Orders};
-use super::judge::{Entry, What};
 use crate::cluster::Cluster;
 
 /// Interval at which a holder may be disturbed.
@@ -67,22 +67,23 @@ impl Company {
         let home = tempfile::tempdir().expect("a temporary directory");
         let holders = (0..HOLDERS).map(|number| {
             let journal = home.path().join(format!("journal{number}"));
-            File::create(&journal).expect("our own directory");
+            File::create(&journal).expect("the test directory is accessible");
             let journal = journal.to_str().expect("temporary directories have plain names").to_owned();
             let endpoints = cluster.endpoints();
-            let orders = Orders { number, life: 0, seed, guarded, journal, endpoints };
+            let config = Orders { number, life: 0, seed, guarded, journal, endpoints };
+
             let network = cluster.network.as_ref();
-            let space = network.map(|network| network.space(cluster.members.len() + number));
+            let namespace = network.map(|network| network.space(cluster.members.len() + number));
             let log = home.path().join(format!("log{number}"));
-            let child = start(&orders, space.as_deref(), &log);
-            Holder { orders, space, log, child, stopped_until: None }
+            let child = start(&config, namespace.as_deref(), &log);
+            Holder { orders: config, space: namespace, log, child, stopped_until: None }
         });
         Company { holders: holders.collect(), disturbed: Disturbed::default(), _home: home }
     }
 
-    /// Stops and kills holders until `over` is set, then resumes all of them.
-    pub async fn disturb(mut self, over: Arc<AtomicBool>, mut chance: StdRng) -> Company {
-        while !over.load(Ordering::Relaxed) {
+    /// Stops and kills holders until `stop` is set, then resumes all of them.
+    pub async fn disturb(mut self, stop: Arc<AtomicBool>, mut rng: StdRng) -> Company {
+        while !stop.load(Ordering::Relaxed) {
             sleep(LOOK).await;
             let now = Instant::now();
             for holder in &mut self.holders {
@@ -90,37 +91,42 @@ impl Company {
                     holder.go_on();
                 }
             }
+
             let stopped = self.holders.iter().filter(|holder| holder.stopped_until.is_some()).count();
-            if stopped < STOPPED_MAX && chance.random_bool(CHANCE) {
-                self.disturb_one(&mut chance);
+            if stopped < STOPPED_MAX && rng.random_bool(CHANCE) {
+                self.disturb_one(&mut rng);
             }
         }
+
         self.holders.iter_mut().for_each(Holder::go_on);
         self
     }
 
-    fn disturb_one(&mut self, chance: &mut StdRng) {
-        let awake = |number: &usize| self.holders[*number].stopped_until.is_none();
-        let awake: Vec<usize> = (0..HOLDERS).filter(awake).collect();
+    fn disturb_one(&mut self, rng: &mut StdRng) {
+        let running = |number: &usize| self.holders[*number].stopped_until.is_none();
+        let running: Vec<usize> = (0..HOLDERS).filter(running).collect();
         let holding: Vec<usize> =
-            awake.iter().copied().filter(|number| self.holders[*number].holds()).collect();
-        let choice = if holding.is_empty() { &awake } else { &holding };
-        let holder = &mut self.holders[*choice.choose(chance).expect("not all are stopped")];
-        let Disturbed { stopped_long, stopped_shortly, killed, while_holding } = &mut self.disturbed;
-        match chance.random_range(0..10) {
+            running.iter().copied().filter(|number| self.holders[*number].holds()).collect();
+        let candidates = if holding.is_empty() { &running } else { &holding };
+        let holder = &mut self.holders[*candidates.choose(rng).expect("not all are stopped")];
+
+        let Disturbed { stopped_long, stopped_shortly: stopped_briefly, killed, while_holding } =
+            &mut self.disturbed;
+        match rng.random_range(0..10) {
             0..7 => {
                 *stopped_long += 1;
-                holder.stop(Duration::from_millis(chance.random_range(LONG_MS)));
+                holder.stop(Duration::from_millis(rng.random_range(LONG_MS)));
             }
             7..9 => {
-                *stopped_shortly += 1;
-                holder.stop(Duration::from_millis(chance.random_range(SHORT_MS)));
+                *stopped_briefly += 1;
+                holder.stop(Duration::from_millis(rng.random_range(SHORT_MS)));
             }
             _ => {
                 *killed += 1;
                 holder.kill();
             }
         }
+
         // Checked again, because the holder may have continued until the signal arrived.
         *while_holding += usize::from(holder.holds());
         if holder.stopped_until.is_none() {
@@ -134,19 +140,22 @@ impl Company {
         for holder in &mut self.holders {
             holder.child.stdin = None;
         }
-        let bound = Instant::now() + END_BOUND;
+
+        let deadline = Instant::now() + END_BOUND;
         let mut entries = Vec::new();
         for holder in &mut self.holders {
             let status = loop {
-                if let Some(status) = holder.child.try_wait().expect("our own child") {
+                if let Some(status) = holder.child.try_wait().expect("the child can be waited for") {
                     break status;
                 }
-                assert!(Instant::now() < bound, "a holder does not end");
+                assert!(Instant::now() < deadline, "a holder did not exit");
                 sleep(LOOK).await;
             };
+
             let log = std::fs::read_to_string(&holder.log).unwrap_or_default();
             assert!(status.success(), "holder {} failed:\n{log}", holder.orders.number);
-            let journal = std::fs::read_to_string(&holder.orders.journal).expect("our own directory");
+            let journal =
+                std::fs::read_to_string(&holder.orders.journal).expect("the test directory is accessible");
             entries.extend(journal.lines().map(|line| Entry::parse(line).expect("whole lines")));
         }
         (entries, self.disturbed)
@@ -154,9 +163,9 @@ impl Company {
 }
 
 impl Holder {
-    fn stop(&mut self, time: Duration) {
+    fn stop(&mut self, duration: Duration) {
         self.signal(Signal::STOP);
-        self.stopped_until = Some(Instant::now() + time);
+        self.stopped_until = Some(Instant::now() + duration);
     }
 
     fn go_on(&mut self) {
@@ -167,7 +176,7 @@ impl Holder {
 
     fn kill(&mut self) {
         let _ = self.child.kill();
-        self.child.wait().expect("our own child");
+        self.child.wait().expect("the child can be waited for");
     }
 
     /// Restarts the holder after it was killed.
@@ -178,14 +187,14 @@ impl Holder {
 
     fn signal(&mut self, signal: Signal) {
         // Once `try_wait` has seen the exit, the process ID may belong to another process.
-        if self.child.try_wait().expect("our own child").is_none() {
-            kill_process(Pid::from_child(&self.child), signal).expect("our own child, not yet reaped");
+        if self.child.try_wait().expect("the child can be waited for").is_none() {
+            kill_process(Pid::from_child(&self.child), signal).expect("the child has not been reaped");
         }
     }
 
     /// Returns true if the holder has a lock, according to the last line of its journal.
     fn holds(&self) -> bool {
-        let mut file = File::open(&self.orders.journal).expect("our own directory");
+        let mut file = File::open(&self.orders.journal).expect("the test directory is accessible");
         // The seek fails if the journal is shorter, which is then read from the start.
         let _ = file.seek(SeekFrom::End(-LINE_MAX));
         let mut tail = String::new();
@@ -201,38 +210,41 @@ impl Drop for Holder {
     }
 }
 
-fn start(orders: &Orders, space: Option<&str>, log: &Path) -> Child {
-    let log = File::options().create(true).append(true).open(log).expect("our own directory");
+fn start(config: &Orders, namespace: Option<&str>, log: &Path) -> Child {
+    let log = File::options().create(true).append(true).open(log).expect("the test directory is accessible");
+
     // Other client libraries bring holders of their own.
-    let other = std::env::var_os("TENURE_HOLDERS").map(PathBuf::from);
-    let own = || std::env::current_exe().expect("a program knows where it is");
-    let program = other.clone().unwrap_or_else(own);
+    let external = std::env::var_os("TENURE_HOLDERS").map(PathBuf::from);
+    let current_exe = || std::env::current_exe().expect("the test binary has a path");
+    let program = external.clone().unwrap_or_else(current_exe);
+
     // Each of these programs replaces itself with the next, so that the child's process ID is the
     // holder's.
-    let mut command = match space {
-        Some(space) => {
+    let mut command = match namespace {
+        Some(namespace) => {
             let mut command = Command::new("ip");
-            command.args(["netns", "exec", space]).arg(program);
+            command.args(["netns", "exec", namespace]).arg(program);
             command
         }
         None => Command::new(program),
     };
-    if other.is_none() {
+    if external.is_none() {
         command.args(["--exact", holder::NAME, "--nocapture"]);
     }
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-    command.env(holder::ORDERS, orders.text());
-    let errors = log.try_clone().expect("an open file");
-    let child = command.stdin(Stdio::piped()).stdout(log).stderr(errors).spawn();
+    command.env(holder::ORDERS, config.text());
+
+    let stderr = log.try_clone().expect("an open file");
+    let child = command.stdin(Stdio::piped()).stdout(log).stderr(stderr).spawn();
     child.expect("this program can be started")
 }
 
 impl fmt::Display for Disturbed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Disturbed { stopped_long, stopped_shortly, killed, while_holding } = self;
+        let Disturbed { stopped_long, stopped_shortly: stopped_briefly, killed, while_holding } = self;
         write!(
             f,
-            "holders were stopped {stopped_long} times for longer than a session and {stopped_shortly} times for less, and \
+            "holders were stopped {stopped_long} times for longer than a session and {stopped_briefly} times for less, and \
              killed {killed} times; {while_holding} times one that held a lock"
         )
     }
