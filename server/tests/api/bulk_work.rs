@@ -90,7 +90,7 @@ async fn assert_receives_deletion(mut responses: Streaming<WatchResponse>, prev_
 }
 
 #[tokio::test]
-async fn large_revision_arrives_live_and_from_disk_while_other_clients_do_not_read() {
+async fn large_revision_is_delivered_despite_stalled_clients() {
     const OPTIONS: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
     let (mut server, mut kv) = filled().await;
     let mut streams = Vec::new();
@@ -112,10 +112,11 @@ async fn large_revision_arrives_live_and_from_disk_while_other_clients_do_not_re
 }
 
 #[tokio::test]
-async fn each_of_many_watchers_receives_its_own_event_of_a_large_revision() {
+async fn large_revision_is_split_among_many_watchers() {
     let (server, mut kv) = filled().await;
     let watcher = |number| WatchCreateRequest { key: key(number).into(), ..Default::default() };
     let responses = watch(&server, (0..KEYS).map(watcher).collect()).await;
+
     delete_all(&mut kv).await;
 
     let mut responses: Vec<_> = responses.take(KEYS).map(Result::unwrap).collect().await;
@@ -128,10 +129,11 @@ async fn each_of_many_watchers_receives_its_own_event_of_a_large_revision() {
 }
 
 #[tokio::test]
-async fn large_service_is_listed_and_followed() {
+async fn large_service_can_be_listed_and_watched() {
     const INSTANCES: usize = 1_200;
     let server = Server::start();
     let client = RegistryClient::new(connect(&server).await);
+
     let register = async |number| {
         let endpoints = vec![v1::Endpoint { host: "127.0.0.1".into(), port: 80, ..Default::default() }];
         let registration = v1::Registration {
@@ -148,8 +150,8 @@ async fn large_service_is_listed_and_followed() {
     stream::iter(0..INSTANCES).for_each_concurrent(64, &register).await;
 
     let lookup = async |_| {
-        let found = client.clone().lookup(v1::LookupRequest::default()).await.unwrap();
-        assert_eq!(found.get_ref().instances.len(), INSTANCES);
+        let response = client.clone().lookup(v1::LookupRequest::default()).await.unwrap();
+        assert_eq!(response.get_ref().instances.len(), INSTANCES);
     };
     stream::iter(0..12).for_each_concurrent(None, &lookup).await;
 

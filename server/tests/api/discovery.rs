@@ -17,14 +17,14 @@ fn targets(port: u16, query: &str) -> Value {
     serde_json::from_str(&body).unwrap()
 }
 
-fn addresses(found: &Value) -> Vec<&str> {
-    found.as_array().unwrap().iter().map(|group| group["targets"][0].as_str().unwrap()).collect()
+fn addresses(groups: &Value) -> Vec<&str> {
+    groups.as_array().unwrap().iter().map(|group| group["targets"][0].as_str().unwrap()).collect()
 }
 
 fn post(port: u16, path: &str, body: &Value) -> Value {
-    let (status, answer) = ask(port, "POST", path, &body.to_string());
-    assert_eq!(status, 200, "{path}: {answer}");
-    serde_json::from_str(answer.lines().next().unwrap_or_default()).unwrap_or_default()
+    let (status, response) = ask(port, "POST", path, &body.to_string());
+    assert_eq!(status, 200, "{path}: {response}");
+    serde_json::from_str(response.lines().next().unwrap_or_default()).unwrap_or_default()
 }
 
 fn register(port: u16, id: &str, health: &str, labels: &Value) {
@@ -36,19 +36,22 @@ fn register(port: u16, id: &str, health: &str, labels: &Value) {
 }
 
 #[test]
-fn instances_are_targets_and_an_unknown_service_is_none_of_nothing() {
+fn instances_become_targets_and_unknown_service_is_404() {
     let server = Server::start();
     let port = server.launch.client_port;
     let status = |query: &str| ask(port, "GET", &format!("/v1/prometheus/sd{query}"), "").0;
     assert_eq!((status("?service=web"), status(""), status("?service=web&lable=a:b")), (404, 400, 400));
+
     register(port, "web-1", "HEALTH_PASSING", &json!({ "tier": "gold", "app.kubernetes.io/name": "shop" }));
     register(port, "web-2", "HEALTH_CRITICAL", &json!({ "tier": "gold" }));
     register(port, "web-3", "HEALTH_PASSING", &json!({}));
+
     let all = targets(port, "service=web");
     assert_eq!(addresses(&all), ["web-1:9100", "web-2:9100", "web-3:9100"]);
     let labels = &all[0]["labels"];
     assert_eq!(labels["__meta_tenure_label_app_kubernetes_io_name"], "shop");
     assert_eq!((&labels["__meta_tenure_id"], &labels["__meta_tenure_zone"]), (&json!("web-1"), &json!("a")));
+
     assert_eq!(addresses(&targets(port, "service=web&label=tier:gold")), ["web-1:9100", "web-2:9100"]);
     assert_eq!(addresses(&targets(port, "service=web&label=tier:gold&health=passing")), ["web-1:9100"]);
     assert_eq!(addresses(&targets(port, "service=web&endpoint=http")), ["10.0.0.1:80"; 3]);
@@ -64,26 +67,32 @@ fn instances_are_targets_and_an_unknown_service_is_none_of_nothing() {
         (all[2]["labels"]["__meta_tenure_draining"].as_str(), addresses(&all).len()),
         (Some("true"), 3)
     );
-    // A selector without matches gives an empty list, because the service is known. A service of
-    // which only the beginning of the name is given is unknown.
+
+    // A selector without matches gives an empty list, because the service is known. A prefix of a
+    // service's name is an unknown service.
     assert_eq!(targets(port, "service=web&zone=b"), json!([]));
     assert_eq!(status("?service=we"), 404);
+
+    // A policy keeps the service known after its last instance is gone.
     let policy = json!({ "service": "web", "policy": { "ttl_s": "30" } });
     post(port, "/v1/registry/set-policy", &policy);
     for id in ["web-1", "web-2", "web-3"] {
         post(port, "/v1/registry/deregister", &json!({ "service": "web", "id": id, "incarnation": "1" }));
     }
     assert_eq!(targets(port, "service=web"), json!([]));
+
     assert_eq!(ask(port, "POST", "/v1/prometheus/sd?service=web", "").0, 405);
 }
 
 #[test]
-fn without_a_quorum_the_answer_is_that_there_is_none() {
+fn discovery_returns_503_without_quorum() {
     let mut cluster = Cluster::start(3);
     let port = cluster.members[0].launch.client_port;
     register(port, "web-1", "HEALTH_PASSING", &json!({}));
+
     cluster.members[1].kill();
     cluster.members[2].kill();
+
     let (status, body) = ask(port, "GET", "/v1/prometheus/sd?service=web", "");
     assert_eq!(status, 503, "{body}");
 }

@@ -1,4 +1,4 @@
-//! Tests the DNS server with questions as resolvers send them. A library judges its answers.
+//! Tests the DNS server with queries as resolvers send them. A library parses the responses.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -25,29 +25,32 @@ fn question(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn over_udp(port: u16, question: &[u8]) -> Packet<'static> {
+fn over_udp(port: u16, query: &[u8]) -> Packet<'static> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    socket.send_to(question, ("127.0.0.1", port)).unwrap();
-    let mut answer = vec![0; 65_536];
-    let length = socket.recv(&mut answer).unwrap();
-    parsed(answer[..length].to_vec())
+    socket.send_to(query, ("127.0.0.1", port)).unwrap();
+
+    let mut response = vec![0; 65_536];
+    let length = socket.recv(&mut response).unwrap();
+    parsed(response[..length].to_vec())
 }
 
-fn over_tcp(port: u16, question: &[u8]) -> Packet<'static> {
+fn over_tcp(port: u16, query: &[u8]) -> Packet<'static> {
     let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
     connection.set_read_timeout(Some(PATIENCE)).unwrap();
-    let length = u16::try_from(question.len()).unwrap().to_be_bytes();
-    connection.write_all(&[&length, question].concat()).unwrap();
+
+    let length = u16::try_from(query.len()).unwrap().to_be_bytes();
+    connection.write_all(&[&length, query].concat()).unwrap();
+
     let mut length = [0; 2];
     connection.read_exact(&mut length).unwrap();
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    connection.read_exact(&mut answer).unwrap();
-    parsed(answer)
+    let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
+    connection.read_exact(&mut response).unwrap();
+    parsed(response)
 }
 
-fn parsed(answer: Vec<u8>) -> Packet<'static> {
-    Packet::parse(answer.leak()).unwrap()
+fn parsed(response: Vec<u8>) -> Packet<'static> {
+    Packet::parse(response.leak()).unwrap()
 }
 
 fn ask(port: u16, name: &str, kind: TYPE) -> Packet<'static> {
@@ -62,12 +65,13 @@ fn told(packet: &Packet<'_>) -> Vec<String> {
         RData::CNAME(cname) => cname.0.to_string(),
         other => format!("{other:?}"),
     };
+
     let mut texts: Vec<String> = packet.answers.iter().map(|record| text(&record.rdata)).collect();
     texts.sort();
     texts
 }
 
-/// A member that answers over DNS, and its port for that.
+/// Starts a member that serves DNS, and returns it with its DNS port.
 fn start() -> (Server, u16) {
     let home = TempDir::new().unwrap();
     let port = free_port();
@@ -77,79 +81,91 @@ fn start() -> (Server, u16) {
 }
 
 fn post(port: u16, path: &str, body: &Value) -> Value {
-    let (head, answer) = tenure_harness::post(port, path, &body.to_string());
-    assert!(head.contains(" 200 "), "{path}: {head} {answer}");
-    serde_json::from_str(answer.lines().next().unwrap_or_default()).unwrap_or_default()
+    let (head, response) = tenure_harness::post(port, path, &body.to_string());
+    assert!(head.contains(" 200 "), "{path}: {head} {response}");
+    serde_json::from_str(response.lines().next().unwrap_or_default()).unwrap_or_default()
 }
 
-fn register(port: u16, id: &str, host: &str, more: &Value) {
+fn register(port: u16, id: &str, host: &str, extra_fields: &Value) {
     let endpoints = json!([{ "name": "http", "host": host, "port": 8080 }, { "name": "metrics", "host": host, "port": 9100 }]);
     let mut registration =
         json!({ "service": "web", "id": id, "incarnation": "1", "endpoints": endpoints, "ttl_s": "600" });
-    registration.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    registration.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
     post(port, "/v1/registry/register", &json!({ "registration": registration }));
 }
 
 #[test]
-fn services_have_consuls_names() {
-    let (server, dns) = start();
-    let client = server.launch.client_port;
-    assert_eq!(ask(dns, "web.service.tenure", TYPE::A).rcode(), RCODE::NameError);
-    register(client, "web-1", "10.0.0.1", &json!({ "zone": "a", "weight": 10 }));
-    register(client, "web-2", "10.0.0.2", &json!({ "labels": { "canary": "true" } }));
-    post(client, "/v1/registry/set-instance", &json!({ "service": "web", "id": "web-2", "weight": 7 }));
-    // The server uses its latest findings again for a second.
+fn services_resolve_under_consul_style_names() {
+    let (server, dns_port) = start();
+    let client_port = server.launch.client_port;
+    assert_eq!(ask(dns_port, "web.service.tenure", TYPE::A).rcode(), RCODE::NameError);
+
+    register(client_port, "web-1", "10.0.0.1", &json!({ "zone": "a", "weight": 10 }));
+    register(client_port, "web-2", "10.0.0.2", &json!({ "labels": { "canary": "true" } }));
+    post(client_port, "/v1/registry/set-instance", &json!({ "service": "web", "id": "web-2", "weight": 7 }));
+
+    // The server caches lookups for a second.
     let deadline = Deadline::after(PATIENCE);
-    while told(&ask(dns, "web.service.tenure", TYPE::A)).len() < 2 {
+    while told(&ask(dns_port, "web.service.tenure", TYPE::A)).len() < 2 {
         assert!(deadline.pause());
     }
-    let odd = ask(dns, "WEB.Service.Tenure", TYPE::A);
-    assert_eq!(told(&odd), ["10.0.0.1", "10.0.0.2"]);
+
+    let mixed_case = ask(dns_port, "WEB.Service.Tenure", TYPE::A);
+    assert_eq!(told(&mixed_case), ["10.0.0.1", "10.0.0.2"]);
     assert_eq!(
-        odd.questions[0].qname.to_string(),
+        mixed_case.questions[0].qname.to_string(),
         "WEB.Service.Tenure",
-        "the letters come back as they were"
+        "the case of the query is preserved"
     );
     assert!(
-        odd.has_flags(PacketFlag::AUTHORITATIVE_ANSWER) && !odd.has_flags(PacketFlag::RECURSION_AVAILABLE)
+        mixed_case.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
+            && !mixed_case.has_flags(PacketFlag::RECURSION_AVAILABLE)
     );
-    assert_eq!(told(&ask(dns, "canary.web.service.tenure", TYPE::A)), ["10.0.0.2"]);
-    assert_eq!(told(&ask(dns, "a.web.service.tenure", TYPE::A)), ["10.0.0.1"]);
-    let services = ask(dns, "_web._metrics.service.tenure", TYPE::SRV);
+
+    assert_eq!(told(&ask(dns_port, "canary.web.service.tenure", TYPE::A)), ["10.0.0.2"]);
+    assert_eq!(told(&ask(dns_port, "a.web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+
+    let services = ask(dns_port, "_web._metrics.service.tenure", TYPE::SRV);
     assert_eq!(told(&services), ["10 9100 0a000001.addr.tenure", "7 9100 0a000002.addr.tenure"]);
     assert_eq!(services.additional_records.len(), 2, "with the targets' addresses");
-    assert_eq!(told(&ask(dns, "0a000002.addr.tenure", TYPE::A)), ["10.0.0.2"]);
+    assert_eq!(told(&ask(dns_port, "0a000002.addr.tenure", TYPE::A)), ["10.0.0.2"]);
 
-    let nothing = ask(dns, "web.service.tenure", TYPE::AAAA);
-    assert_eq!((nothing.rcode(), nothing.answers.len()), (RCODE::NoError, 0));
-    assert!(matches!(nothing.name_servers[0].rdata, RData::SOA(_)));
-    assert_eq!(ask(dns, "example.com", TYPE::A).rcode(), RCODE::Refused);
-    assert_eq!(ask(dns, "nothing.service.tenure", TYPE::A).rcode(), RCODE::NameError);
+    let empty = ask(dns_port, "web.service.tenure", TYPE::AAAA);
+    assert_eq!((empty.rcode(), empty.answers.len()), (RCODE::NoError, 0));
+    assert!(matches!(empty.name_servers[0].rdata, RData::SOA(_)));
+    assert_eq!(ask(dns_port, "example.com", TYPE::A).rcode(), RCODE::Refused);
+    assert_eq!(ask(dns_port, "nothing.service.tenure", TYPE::A).rcode(), RCODE::NameError);
 }
 
 #[test]
-fn a_leader_is_found_at_the_address_that_it_publishes() {
-    let (server, dns) = start();
-    let client = server.launch.client_port;
-    let session = post(client, "/v1/sessions/open", &json!({ "ttl": "600" }))["session"]["id"].clone();
+fn leader_resolves_to_its_published_address() {
+    let (server, dns_port) = start();
+    let client_port = server.launch.client_port;
+    let session = post(client_port, "/v1/sessions/open", &json!({ "ttl": "600" }))["session"]["id"].clone();
     let stand = json!({ "name": "db/main", "session_id": session, "candidate_id": "n1", "value": "postgres://10.0.0.5:5432/" });
-    let token = post(client, "/v1/elections/stand", &stand)["term"]["token"].clone();
-    let found = ask(dns, "main.db.leader.tenure", TYPE::SRV);
-    assert_eq!((told(&found), found.answers[0].ttl), (vec!["1 5432 0a000005.addr.tenure".to_owned()], 1));
+    let token = post(client_port, "/v1/elections/stand", &stand)["term"]["token"].clone();
+
+    let response = ask(dns_port, "main.db.leader.tenure", TYPE::SRV);
+    assert_eq!(
+        (told(&response), response.answers[0].ttl),
+        (vec!["1 5432 0a000005.addr.tenure".to_owned()], 1)
+    );
+
     post(
-        client,
+        client_port,
         "/v1/elections/proclaim",
         &json!({ "name": "db/main", "token": token, "seq": "1", "value": "db-6.example.com:5432" }),
     );
-    assert_eq!(told(&ask(dns, "main.db.leader.tenure", TYPE::A)), ["db-6.example.com"]);
-    post(client, "/v1/elections/resign", &json!({ "name": "db/main", "token": token }));
-    let vacant = ask(dns, "main.db.leader.tenure", TYPE::A);
+    assert_eq!(told(&ask(dns_port, "main.db.leader.tenure", TYPE::A)), ["db-6.example.com"]);
+
+    post(client_port, "/v1/elections/resign", &json!({ "name": "db/main", "token": token }));
+    let vacant = ask(dns_port, "main.db.leader.tenure", TYPE::A);
     assert_eq!((vacant.rcode(), vacant.answers.len()), (RCODE::NoError, 0));
 }
 
 #[test]
-fn long_lists_are_whole_over_tcp_and_say_so_over_udp() {
-    let (server, dns) = start();
+fn long_response_is_complete_over_tcp_and_truncated_over_udp() {
+    let (server, dns_port) = start();
     for number in 0..300 {
         register(
             server.launch.client_port,
@@ -158,58 +174,66 @@ fn long_lists_are_whole_over_tcp_and_say_so_over_udp() {
             &json!({}),
         );
     }
+
     std::thread::scope(|scope| {
-        for (udp_bytes, room) in [(None, 512), (Some(1_232), 1_232), (Some(65_000), 1_232)] {
+        for (udp_bytes, max_bytes) in [(None, 512), (Some(1_232), 1_232), (Some(65_000), 1_232)] {
             scope.spawn(move || {
-                let question = question("web.service.tenure", TYPE::A, udp_bytes);
+                let query = question("web.service.tenure", TYPE::A, udp_bytes);
                 let deadline = Deadline::after(PATIENCE);
-                while over_tcp(dns, &question).answers.len() < 300 {
+                while over_tcp(dns_port, &query).answers.len() < 300 {
                     assert!(deadline.pause());
                 }
-                let some = over_udp(dns, &question);
-                assert!(some.has_flags(PacketFlag::TRUNCATION) && !some.answers.is_empty());
-                assert!(some.build_bytes_vec_compressed().unwrap().len() <= room);
+
+                let truncated = over_udp(dns_port, &query);
+                assert!(truncated.has_flags(PacketFlag::TRUNCATION) && !truncated.answers.is_empty());
+                assert!(truncated.build_bytes_vec_compressed().unwrap().len() <= max_bytes);
             });
         }
     });
 }
 
 #[test]
-fn a_member_without_a_quorum_answers_and_tells_its_age() {
+fn member_without_quorum_responds_and_reports_staleness() {
     let mut cluster = Cluster::prepared(3, &[]);
-    let dns = free_port();
-    cluster.members[0].launch.extra.push(format!("--listen-dns=127.0.0.1:{dns}"));
+    let dns_port = free_port();
+    cluster.members[0].launch.extra.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
     for member in &mut cluster.members {
         member.begin();
     }
     for member in &mut cluster.members {
         member.wait_until_ready();
     }
+
     register(cluster.members[0].launch.client_port, "web-1", "10.0.0.1", &json!({}));
     cluster.members[1].kill();
     cluster.members[2].kill();
+
     let age = |packet: &Packet<'_>| match &packet.answers[0].rdata {
         RData::TXT(txt) => txt.attributes()["age_s"].clone().unwrap().parse::<u64>().unwrap(),
         other => panic!("{other:?}"),
     };
     let deadline = Deadline::after(PATIENCE);
-    while age(&ask(dns, "tenure", TYPE::TXT)) == 0 {
+    while age(&ask(dns_port, "tenure", TYPE::TXT)) == 0 {
         assert!(deadline.pause());
     }
-    assert_eq!(told(&ask(dns, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+    assert_eq!(told(&ask(dns_port, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
 }
 
 #[test]
-fn nonsense_does_no_harm() {
-    let (_server, dns) = start();
+fn server_survives_malformed_queries() {
+    let (_server, dns_port) = start();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in 0..64 {
-        socket.send_to(&vec![0xc0; length], ("127.0.0.1", dns)).unwrap();
+        socket.send_to(&vec![0xc0; length], ("127.0.0.1", dns_port)).unwrap();
         socket
-            .send_to(&question("web.service.tenure", TYPE::A, None)[..length.min(30)], ("127.0.0.1", dns))
+            .send_to(
+                &question("web.service.tenure", TYPE::A, None)[..length.min(30)],
+                ("127.0.0.1", dns_port),
+            )
             .unwrap();
     }
-    // A connection that asks nothing holds nobody up.
-    let _idle = TcpStream::connect(("127.0.0.1", dns)).unwrap();
-    assert_eq!(over_tcp(dns, &question("tenure", TYPE::SOA, None)).answers.len(), 1);
+
+    // An idle connection does not block others.
+    let _idle = TcpStream::connect(("127.0.0.1", dns_port)).unwrap();
+    assert_eq!(over_tcp(dns_port, &question("tenure", TYPE::SOA, None)).answers.len(), 1);
 }

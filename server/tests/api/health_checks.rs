@@ -1,5 +1,4 @@
-//! Tests health checks of remote instances on real members, with targets that answer as they are
-//! told.
+//! Tests health checks of remote instances on real members, with scripted targets.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -45,38 +44,42 @@ struct Target {
 }
 
 impl Target {
-    fn start(manner: Manner) -> Target {
+    fn start(behavior: Manner) -> Target {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let manner = Arc::new(Mutex::new(manner));
+        let behavior = Arc::new(Mutex::new(behavior));
         let requests = Arc::new(AtomicUsize::new(0));
-        let given = manner.clone();
-        let counted = requests.clone();
+
+        let shared_behavior = behavior.clone();
+        let request_count = requests.clone();
         std::thread::spawn(move || {
             for connection in listener.incoming() {
-                let (manner, number) = (*given.lock(), counted.fetch_add(1, Ordering::Relaxed));
-                std::thread::spawn(move || serve(connection.unwrap(), manner, number));
+                let behavior = *shared_behavior.lock();
+                let number = request_count.fetch_add(1, Ordering::Relaxed);
+                std::thread::spawn(move || serve(connection.unwrap(), behavior, number));
             }
         });
-        Target { address, manner, requests }
+
+        Target { address, manner: behavior, requests }
     }
 
-    fn set(&self, manner: Manner) {
-        *self.manner.lock() = manner;
+    fn set(&self, behavior: Manner) {
+        *self.manner.lock() = behavior;
     }
 }
 
-fn serve(mut connection: TcpStream, manner: Manner, number: usize) {
+fn serve(mut connection: TcpStream, behavior: Manner, number: usize) {
     let mut lines = BufReader::new(connection.try_clone().unwrap()).lines();
     while lines.next().is_some_and(|line| line.is_ok_and(|line| !line.is_empty())) {}
-    let Manner::Answer(fine) = FINE else { return };
+
+    let Manner::Answer(healthy) = FINE else { return };
     // The member may have closed the connection.
-    let _ = match manner {
-        Manner::Answer(answer) => connection.write_all(answer.as_bytes()),
-        Manner::Flap if number.is_multiple_of(2) => connection.write_all(fine.as_bytes()),
+    let _ = match behavior {
+        Manner::Answer(response) => connection.write_all(response.as_bytes()),
+        Manner::Flap if number.is_multiple_of(2) => connection.write_all(healthy.as_bytes()),
         Manner::Flap => Ok(()),
         Manner::Hang => lines.next().map_or(Ok(()), |line| line.map(|_| ())),
-        Manner::Trickle => fine.bytes().try_for_each(|byte| {
+        Manner::Trickle => healthy.bytes().try_for_each(|byte| {
             std::thread::sleep(Duration::from_secs(1));
             connection.write_all(&[byte])
         }),
@@ -111,9 +114,10 @@ fn remote(id: &str, address: SocketAddr) -> RegisterRequest {
 
 async fn healths(client: &mut RegistryClient<Channel>) -> BTreeMap<String, (Health, String)> {
     let request = LookupRequest { serializable: true, ..LookupRequest::default() };
-    let found = client.lookup(request).await.unwrap().into_inner().instances;
-    let seen = |one: Instance| (one.registration.clone().unwrap().id, (one.health(), one.note));
-    found.into_iter().map(seen).collect()
+    let instances = client.lookup(request).await.unwrap().into_inner().instances;
+    let to_entry =
+        |instance: Instance| (instance.registration.clone().unwrap().id, (instance.health(), instance.note));
+    instances.into_iter().map(to_entry).collect()
 }
 
 /// Waits until the instances have these healths, and returns their notes.
@@ -123,20 +127,20 @@ async fn wait_for(
 ) -> BTreeMap<String, String> {
     let deadline = Deadline::after(BOUND);
     loop {
-        let seen = healths(client).await;
-        if expected.iter().all(|(id, health)| seen.get(*id).is_some_and(|(seen, _)| seen == health)) {
-            return seen.into_iter().map(|(id, (_, note))| (id, note)).collect();
+        let actual = healths(client).await;
+        if expected.iter().all(|(id, health)| actual.get(*id).is_some_and(|(actual, _)| actual == health)) {
+            return actual.into_iter().map(|(id, (_, note))| (id, note)).collect();
         }
-        assert!(deadline.pause(), "{expected:?}: {seen:?}");
+        assert!(deadline.pause(), "{expected:?}: {actual:?}");
     }
 }
 
-/// Waits until each target was asked this many times more.
+/// Waits until each target has received `times` more checks.
 fn wait_until_asked<'a>(targets: impl Iterator<Item = &'a Target> + Clone, times: usize) {
-    let asked = || targets.clone().map(|target| target.requests.load(Ordering::Relaxed));
-    let before: Vec<usize> = asked().collect();
+    let request_counts = || targets.clone().map(|target| target.requests.load(Ordering::Relaxed));
+    let before: Vec<usize> = request_counts().collect();
     let deadline = Deadline::after(BOUND);
-    while asked().zip(&before).any(|(now, before)| now < before + times) {
+    while request_counts().zip(&before).any(|(now, before)| now < before + times) {
         assert!(deadline.pause(), "a target is not checked any more");
     }
 }
@@ -146,25 +150,28 @@ async fn are_shown_by_every_member(cluster: &Cluster) {
         let mut client = client(cluster, member).await;
         let request =
             InspectChecksRequest { service: SERVICE.into(), ids: vec!["busy".into(), "fine".into()] };
-        let [busy, fine] =
+        let [busy, healthy] =
             client.inspect_checks(request).await.unwrap().into_inner().checks.try_into().unwrap();
+
         assert_eq!(
             (busy.health(), busy.reason.as_str()),
             (Health::Warning, "GET /healthz: 429 Too Many Requests")
         );
-        assert_eq!((fine.health(), fine.reason.as_str()), (Health::Passing, ""));
-        assert!(fine.latency_us > 0 && fine.unix_ms > 0 && fine.member_id != 0, "{fine:?}");
+        assert_eq!((healthy.health(), healthy.reason.as_str()), (Health::Passing, ""));
+        assert!(healthy.latency_us > 0 && healthy.unix_ms > 0 && healthy.member_id != 0, "{healthy:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_members_find_out_how_remote_instances_are() {
+async fn members_check_health_of_remote_instances() {
     let mut cluster = Cluster::start_with(3, &[CHECK]);
     let leader = cluster.leader().await;
     let mut client = client(&cluster, (leader + 1) % 3).await;
-    let elsewhere = Target::start(FINE);
-    let redirect = format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\n\r\n", elsewhere.address).leak();
-    let manners = [
+
+    let redirect_target = Target::start(FINE);
+    let redirect =
+        format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\n\r\n", redirect_target.address).leak();
+    let behaviors = [
         ("fine", FINE),
         ("broken", BROKEN),
         ("busy", BUSY),
@@ -173,16 +180,18 @@ async fn the_members_find_out_how_remote_instances_are() {
         ("trickling", Manner::Trickle),
         ("flapping", Manner::Flap),
     ];
-    let refused = client.register(remote("early", elsewhere.address)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-    assert!(refused.message().contains("tenure policy service db --check"), "{refused}");
+
+    let error = client.register(remote("early", redirect_target.address)).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
+    assert!(error.message().contains("tenure policy service db --check"), "{error}");
 
     set_check(&mut client, 2).await;
-    let targets = manners.map(|(id, manner)| (id, Target::start(manner)));
+    let targets = behaviors.map(|(id, behavior)| (id, Target::start(behavior)));
     for (id, target) in &targets {
         let reply = client.register(remote(id, target.address)).await.unwrap().into_inner();
         assert_eq!(reply.instance.unwrap().health(), Health::Starting);
     }
+
     let passing = Health::Passing;
     let warning = Health::Warning;
     let critical = Health::Critical;
@@ -199,20 +208,22 @@ async fn the_members_find_out_how_remote_instances_are() {
     let notes = wait_for(&mut client, &expected).await;
     assert_eq!(notes["broken"], "GET /healthz: 500 Internal Server Error");
     assert_eq!(notes["hanging"], "no answer in 500 ms");
-    assert_eq!(elsewhere.requests.load(Ordering::Relaxed), 0, "redirects are not followed");
+    assert_eq!(redirect_target.requests.load(Ordering::Relaxed), 0, "redirects are not followed");
 
     are_shown_by_every_member(&cluster).await;
 
-    // While no health changes, no watcher hears of anything, also when the leader is replaced.
-    let watched = client.watch(WatchInstancesRequest::default()).await;
-    let mut watched = watched.unwrap().into_inner();
-    while !matches!(watched.message().await.unwrap().unwrap().event, Some(Event::SnapshotEnd(_))) {}
+    // Watchers receive no event until a health changes, even if the leader is replaced.
+    let updates = client.watch(WatchInstancesRequest::default()).await;
+    let mut updates = updates.unwrap().into_inner();
+    while !matches!(updates.message().await.unwrap().unwrap().event, Some(Event::SnapshotEnd(_))) {}
+
     cluster.members[leader].kill();
     cluster.leader_other_than(Some(leader)).await;
     wait_until_asked(targets.iter().map(|(_, target)| target), 5);
+
     targets[0].1.set(BROKEN);
     let change = loop {
-        match watched.message().await.unwrap().unwrap().event {
+        match updates.message().await.unwrap().unwrap().event {
             Some(Event::Delta(delta)) => break delta,
             Some(Event::Bookmark(_)) => {}
             other => panic!("{other:?}"),
@@ -221,18 +232,19 @@ async fn the_members_find_out_how_remote_instances_are() {
     let changed: Vec<(&str, Health)> = change
         .upserts
         .iter()
-        .map(|one| (one.registration.as_ref().unwrap().id.as_str(), one.health()))
+        .map(|instance| (instance.registration.as_ref().unwrap().id.as_str(), instance.health()))
         .collect();
     assert_eq!(changed, [("fine", critical)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_sees_no_target_does_not_count() {
+async fn member_that_reaches_no_target_does_not_fail_checks() {
     // The first member may connect to nothing here, as if it were cut off.
     let mut cluster = Cluster::prepared(3, &[CHECK]);
     cluster.members[0].launch.extra = vec!["--check-networks=192.0.2.0/24".into()];
     cluster.members.iter_mut().for_each(tenure_harness::Server::begin);
     cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
+
     let mut client = client(&cluster, 1).await;
     set_check(&mut client, 1).await;
     let targets: Vec<Target> = (0..12).map(|_| Target::start(FINE)).collect();
@@ -240,8 +252,10 @@ async fn a_member_that_sees_no_target_does_not_count() {
     for (id, target) in ids.iter().zip(&targets) {
         client.register(remote(id, target.address)).await.unwrap();
     }
+
     let all: Vec<(&str, Health)> = ids.iter().map(|id| (id.as_str(), Health::Passing)).collect();
     wait_for(&mut client, &all).await;
+
     let before: Vec<usize> = targets.iter().map(|target| target.requests.load(Ordering::Relaxed)).collect();
     let deadline = Deadline::after(BOUND);
     while targets
@@ -249,20 +263,22 @@ async fn a_member_that_sees_no_target_does_not_count() {
         .zip(&before)
         .any(|(target, before)| target.requests.load(Ordering::Relaxed) < before + 4)
     {
-        let seen = healths(&mut client).await;
-        assert!(seen.values().all(|(health, _)| *health == Health::Passing), "{seen:?}");
+        let actual = healths(&mut client).await;
+        assert!(actual.values().all(|(health, _)| *health == Health::Passing), "{actual:?}");
         assert!(deadline.pause());
     }
+
     targets[3].set(BROKEN);
     wait_for(&mut client, &[("2", Health::Passing), ("3", Health::Critical)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn this_machine_is_checked_only_if_the_operator_says_so() {
+async fn loopback_is_not_checked_by_default() {
     let cluster = Cluster::start(1);
     let mut client = client(&cluster, 0).await;
     set_check(&mut client, 1).await;
     let target = Target::start(FINE);
+
     client.register(remote("local", target.address)).await.unwrap();
     let notes = wait_for(&mut client, &[("local", Health::Critical)]).await;
     assert_eq!(notes["local"], "members do not connect to 127.0.0.1; see --check-networks");

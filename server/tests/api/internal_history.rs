@@ -7,12 +7,12 @@ use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
 use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
-use tenure_harness::{Cluster, Launch, Server};
+use tenure_harness::{Cluster, Deadline, Launch, Server};
 use tenure_proto::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
 use tenure_proto::tenure::v1::acquire_lock_response::Outcome;
 use tenure_proto::tenure::v1::{
-    AcquireLockRequest, AcquireLockResponse, BeatRequest, CloseSessionRequest, LockSpec, OpenSessionRequest,
-    ReleaseLockRequest,
+    AcquireLockRequest, AcquireLockResponse, BeatRequest, CloseSessionRequest, InspectLockRequest, LockSpec,
+    OpenSessionRequest, ReleaseLockRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -97,72 +97,85 @@ async fn churn(client: &Client, rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_alone_never_fill_the_store() {
+async fn lock_history_never_fills_the_store() {
     let cluster = Cluster::start_with(3, &FLAGS);
     let client = Client::connect(cluster.members[0].endpoint()).await;
-    let written = client.put("a/clients/key".into(), 10).await.unwrap();
+    let revision = client.put("a/clients/key".into(), 10).await.unwrap();
     client.put("a/clients/key".into(), 10).await.unwrap();
 
     // Each round leaves 0.8 KiB of history, in total at least twice the quota.
     churn(&client, if tenure_harness::long() { 40_000 } else { 2_500 }).await;
     assert_small(&cluster).await;
-    assert_eq!(client.read("a/clients/key", written).await.unwrap(), 1, "clients' history is kept");
-    let own = client.read("/_tenure/lock/job-1", written).await.unwrap_err();
-    assert_eq!(own.message(), "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(client.read("a/clients/key", revision).await.unwrap(), 1, "clients' history is kept");
+    let error = client.read("/_tenure/lock/job-1", revision).await.unwrap_err();
+    assert_eq!(error.message(), "etcdserver: mvcc: required revision has been compacted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-async fn locks_go_on_while_members_of_an_earlier_release_are_upgraded() {
+async fn locks_work_during_upgrade_from_earlier_release() {
     let earlier = std::env::var_os("TENURE_EARLIER")
         .expect("TENURE_EARLIER must name the tenured of an earlier release");
     let mut cluster = Cluster::prepared(3, &FLAGS);
-    let present = cluster.members[0].launch.program.clone();
+    let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone().into();
         member.begin();
     }
     cluster.members.iter_mut().for_each(Server::wait_until_ready);
+
     for member in 0..3 {
         churn(&Client::connect(cluster.members[member].endpoint()).await, 200).await;
         cluster.members[member].stop();
-        cluster.members[member].launch.program = present.clone();
+        cluster.members[member].launch.program = current.clone();
         cluster.members[member].restart();
     }
+
     churn(&Client::connect(cluster.members[0].endpoint()).await, 2_500).await;
     assert_small(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_full_store_keeps_nobody_from_ending_what_they_have() {
+async fn full_store_allows_renewal_release_and_close() {
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     launch.extra = FLAGS.map(str::to_owned).to_vec();
     let server = Server::start_as(launch, home);
+
     let holder = Client::connect(server.endpoint()).await;
-    let next = Client::connect(server.endpoint()).await;
+    let waiter = Client::connect(server.endpoint()).await;
     let token = holder.acquire("job", None).await.unwrap().grants[0].token;
     let waiting = tokio::spawn({
-        let next = next.clone();
-        async move { next.acquire("job", None).await }
+        let waiter = waiter.clone();
+        async move { waiter.acquire("job", None).await }
     });
 
-    let full = loop {
-        if let Err(full) = holder.put("same key".into(), 50_000).await {
-            break full;
+    // The waiter must be queued before the store is full.
+    let mut locks = LocksClient::new(holder.channel.clone());
+    let inspect = InspectLockRequest { name: "job".into(), limit: 0 };
+    let deadline = Deadline::after(Duration::from_secs(60));
+    while locks.inspect(inspect.clone()).await.unwrap().into_inner().lock.unwrap().waiter_count == 0 {
+        assert!(deadline.pause(), "the waiter was not queued");
+    }
+
+    let error = loop {
+        if let Err(error) = holder.put("same key".into(), 50_000).await {
+            break error;
         }
     };
-    assert_eq!(full.code(), Code::ResourceExhausted);
-    let refused = next.acquire("another", Some(0)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted, "nothing new is begun: {refused:?}");
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    let error = waiter.acquire("another", Some(0)).await.unwrap_err();
+    assert_eq!(error.code(), Code::ResourceExhausted, "new acquisitions are rejected: {error:?}");
 
     let beat = BeatRequest { sessions: vec![holder.session], ..Default::default() };
     let mut sessions = SessionsClient::new(holder.channel.clone());
-    let mut answers = sessions.keep_alive(tokio_stream::once(beat)).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().unwrap().beats[0].ttl, 600, "it is renewed");
+    let mut responses = sessions.keep_alive(tokio_stream::once(beat)).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().unwrap().beats[0].ttl, 600, "it is renewed");
+
     holder.release("job", token).await.unwrap();
     let granted = tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap().unwrap().unwrap();
-    assert_eq!(granted.outcome(), Outcome::Granted, "the next in line holds it");
-    let close = CloseSessionRequest { session: next.session };
+    assert_eq!(granted.outcome(), Outcome::Granted, "the waiter gets the lock");
+
+    let close = CloseSessionRequest { session: waiter.session };
     assert!(sessions.close(close).await.unwrap().into_inner().closed);
 }

@@ -21,22 +21,25 @@ async fn channel(server: &Server) -> Channel {
 }
 
 #[tokio::test]
-async fn health_is_told_until_the_end() {
+async fn health_service_reports_serving_until_shutdown() {
     let mut server = Server::start();
     let mut client = HealthClient::new(channel(&server).await);
     let all = || HealthCheckRequest { service: String::new() };
     assert_eq!(client.check(all()).await.unwrap().into_inner().status(), ServingStatus::Serving);
-    let unknown = HealthCheckRequest { service: "etcdserverpb.KV".to_owned() };
-    let refused = client.check(unknown.clone()).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (tonic::Code::NotFound, "unknown service"));
 
-    let mut of_unknown = client.watch(unknown).await.unwrap().into_inner();
-    assert_eq!(of_unknown.message().await.unwrap().unwrap().status(), ServingStatus::ServiceUnknown);
-    drop(of_unknown);
-    let mut told = client.watch(all()).await.unwrap().into_inner();
-    assert_eq!(told.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+    let unknown = HealthCheckRequest { service: "etcdserverpb.KV".to_owned() };
+    let error = client.check(unknown.clone()).await.unwrap_err();
+    assert_eq!((error.code(), error.message()), (tonic::Code::NotFound, "unknown service"));
+
+    let mut unknown_updates = client.watch(unknown).await.unwrap().into_inner();
+    assert_eq!(unknown_updates.message().await.unwrap().unwrap().status(), ServingStatus::ServiceUnknown);
+    drop(unknown_updates);
+
+    let mut updates = client.watch(all()).await.unwrap().into_inner();
+    assert_eq!(updates.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+
     let stopped = tokio::task::spawn_blocking(move || server.stop());
-    let last = tokio::time::timeout(PATIENCE, told.message()).await.unwrap().unwrap().unwrap();
+    let last = tokio::time::timeout(PATIENCE, updates.message()).await.unwrap().unwrap().unwrap();
     assert_eq!(last.status(), ServingStatus::NotServing);
     stopped.await.unwrap();
 }
@@ -56,15 +59,16 @@ async fn services_are_found_by_reflection() {
     // Loads the file of a service and all its imports, as grpcurl does.
     let mut pool = DescriptorPool::new();
     let mut files = vec![file(channel.clone(), Wanted::Symbol("etcdserverpb.KV")).await.unwrap()];
-    let mut at = 0;
-    while at < files.len() {
-        for import in files[at].dependency.clone() {
+    let mut index = 0;
+    while index < files.len() {
+        for import in files[index].dependency.clone() {
             if !files.iter().any(|file| file.name() == import) {
                 files.push(file(channel.clone(), Wanted::File(&import)).await.unwrap());
             }
         }
-        at += 1;
+        index += 1;
     }
+
     pool.add_file_descriptor_protos(files).unwrap();
     let kv = pool.get_service_by_name("etcdserverpb.KV").unwrap();
     let put = kv.methods().find(|method| method.name() == "Put").unwrap();
@@ -75,7 +79,7 @@ async fn services_are_found_by_reflection() {
 }
 
 #[tokio::test]
-async fn the_former_reflection_answers_as_well() {
+async fn reflection_v1alpha_is_served() {
     let server = Server::start();
     let mut client = v1alpha::server_reflection_client::ServerReflectionClient::new(channel(&server).await);
     let request = v1alpha::ServerReflectionRequest {
@@ -84,22 +88,25 @@ async fn the_former_reflection_answers_as_well() {
             v1alpha::server_reflection_request::MessageRequest::ListServices(String::new()),
         ),
     };
-    let answers = client.server_reflection_info(tokio_stream::once(request)).await.unwrap();
-    let answer = answers.into_inner().message().await.unwrap().unwrap();
+
+    let responses = client.server_reflection_info(tokio_stream::once(request)).await.unwrap();
+    let response = responses.into_inner().message().await.unwrap().unwrap();
+
     let Some(v1alpha::server_reflection_response::MessageResponse::ListServicesResponse(list)) =
-        answer.message_response
+        response.message_response
     else {
-        panic!("{answer:?}")
+        panic!("{response:?}")
     };
     assert!(list.service.iter().any(|service| service.name == "etcdserverpb.Lease"));
 }
 
 #[test]
-fn systemd_hears_that_the_member_serves() {
+fn systemd_is_notified_of_readiness() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
     systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+
     let launch = Launch::alone(Launch::program_under_test(), home.path());
     let mut child = Command::new(&launch.program)
         .args(launch.arguments())
@@ -108,11 +115,12 @@ fn systemd_hears_that_the_member_serves() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+
     let mut message = [0; 64];
-    let heard = systemd.recv(&mut message);
+    let received = systemd.recv(&mut message);
     child.kill().unwrap();
     child.wait().unwrap();
-    assert_eq!(&message[..heard.unwrap()], b"READY=1");
+    assert_eq!(&message[..received.unwrap()], b"READY=1");
 }
 
 enum Wanted<'a> {
@@ -129,14 +137,15 @@ async fn services(channel: Channel) -> Vec<String> {
     }
 }
 
-async fn file(channel: Channel, wanted: Wanted<'_>) -> Result<FileDescriptorProto, tonic::Status> {
+async fn file(channel: Channel, query: Wanted<'_>) -> Result<FileDescriptorProto, tonic::Status> {
     use v1::server_reflection_request::MessageRequest::{FileByFilename, FileContainingSymbol};
     use v1::server_reflection_response::MessageResponse::FileDescriptorResponse;
-    let question = match wanted {
+
+    let request = match query {
         Wanted::Symbol(name) => FileContainingSymbol(name.to_owned()),
         Wanted::File(name) => FileByFilename(name.to_owned()),
     };
-    match ask(channel, question).await? {
+    match ask(channel, request).await? {
         FileDescriptorResponse(files) => {
             Ok(FileDescriptorProto::decode(&*files.file_descriptor_proto[0]).unwrap())
         }
@@ -146,11 +155,11 @@ async fn file(channel: Channel, wanted: Wanted<'_>) -> Result<FileDescriptorProt
 
 async fn ask(
     channel: Channel,
-    question: v1::server_reflection_request::MessageRequest,
+    message: v1::server_reflection_request::MessageRequest,
 ) -> Result<v1::server_reflection_response::MessageResponse, tonic::Status> {
     let mut client = v1::server_reflection_client::ServerReflectionClient::new(channel);
-    let request = v1::ServerReflectionRequest { host: String::new(), message_request: Some(question) };
-    let answers = client.server_reflection_info(tokio_stream::once(request)).await?;
-    let answer = answers.into_inner().message().await?;
-    Ok(answer.unwrap().message_response.unwrap())
+    let request = v1::ServerReflectionRequest { host: String::new(), message_request: Some(message) };
+    let responses = client.server_reflection_info(tokio_stream::once(request)).await?;
+    let response = responses.into_inner().message().await?;
+    Ok(response.unwrap().message_response.unwrap())
 }

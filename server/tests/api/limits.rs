@@ -49,55 +49,58 @@ fn said(status: &Status) -> (Code, &str) {
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_large_is_refused_and_changes_nothing() {
+async fn oversized_request_is_rejected_without_effect() {
     let server = start_with(&[]);
     let mut kv = connect(&server).await;
     let before = revision(&mut kv).await;
-    let refused = kv.put(put("large", 1_572_864)).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::InvalidArgument, "etcdserver: request is too large"));
+
+    let error = kv.put(put("large", 1_572_864)).await.unwrap_err();
+    assert_eq!(said(&error), (Code::InvalidArgument, "etcdserver: request is too large"));
     assert_eq!(revision(&mut kv).await, before);
     kv.put(put("large", 1_500_000)).await.unwrap();
 
-    let refused = kv.put(put("larger than any message may be", 3_000_000)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
+    let error = kv.put(put("larger than any message may be", 3_000_000)).await.unwrap_err();
+    assert_eq!(error.code(), Code::ResourceExhausted, "{error:?}");
     assert!(
-        refused.message().starts_with("grpc: received message larger than max (30000"),
+        error.message().starts_with("grpc: received message larger than max (30000"),
         "{}",
-        refused.message()
+        error.message()
     );
 }
 
 #[tokio::test]
-async fn a_txn_may_have_128_operations_or_what_the_flag_says() {
+async fn txn_operation_limit_defaults_to_128_and_is_configurable() {
     let txn = |count| TxnRequest { success: operations(count), ..Default::default() };
     let server = start_with(&[]);
     let mut kv = connect(&server).await;
     kv.txn(txn(128)).await.unwrap();
-    let refused = kv.txn(txn(129)).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::InvalidArgument, "etcdserver: too many operations in txn request"));
+    let error = kv.txn(txn(129)).await.unwrap_err();
+    assert_eq!(said(&error), (Code::InvalidArgument, "etcdserver: too many operations in txn request"));
 
     let server = start_with(&["--max-txn-ops=200"]);
     connect(&server).await.txn(txn(200)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_store_out_of_space_refuses_growth_takes_deletions_and_recovers_by_itself() {
+async fn full_store_rejects_growth_and_recovers_after_compaction() {
     const NO_SPACE: (Code, &str) = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
     let server = start_with(&["--quota-backend-bytes=1000000"]);
     let mut kv = connect(&server).await;
     let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
     let mut lease = LeaseClient::connect(server.endpoint()).await.unwrap();
 
-    let refused = loop {
-        if let Err(refused) = kv.put(put("same key", 50_000)).await {
-            break refused;
+    let error = loop {
+        if let Err(error) = kv.put(put("same key", 50_000)).await {
+            break error;
         }
     };
-    assert_eq!(said(&refused), NO_SPACE);
+    assert_eq!(said(&error), NO_SPACE);
+
     let alarms = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms;
-    assert_eq!(alarms.len(), 1, "the alarm is up: {alarms:?}");
+    assert_eq!(alarms.len(), 1, "the alarm is raised: {alarms:?}");
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(status.errors[0].ends_with("alarm:NOSPACE "), "{:?}", status.errors);
+
     assert_eq!(said(&kv.put(put("small", 1)).await.unwrap_err()), NO_SPACE);
     let grant = LeaseGrantRequest { ttl: 60, id: 0 };
     assert_eq!(said(&lease.lease_grant(grant).await.unwrap_err()), NO_SPACE);
@@ -108,9 +111,10 @@ async fn a_store_out_of_space_refuses_growth_takes_deletions_and_recovers_by_its
     assert_eq!(kv.delete_range(delete).await.unwrap().into_inner().deleted, 1);
     let revision = revision(&mut kv).await;
     kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
+
     let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || {
-        eventually("writes are taken again", Duration::from_secs(30), || {
+        eventually("writes are accepted again", Duration::from_secs(30), || {
             runtime.block_on(kv.put(put("small", 1))).ok()
         });
     })
@@ -121,34 +125,37 @@ async fn a_store_out_of_space_refuses_growth_takes_deletions_and_recovers_by_its
 /// Pauses a member while the deadlines of hundreds of reads pass, so that it then reads all
 /// cancellations at once. The one request that still waits on that connection must be answered.
 #[tokio::test]
-async fn cancelled_requests_leave_the_others_of_their_connection_alone() {
+async fn mass_cancellation_does_not_affect_other_requests() {
     let server = start_with(&[]);
     let read = || RangeRequest { key: "a".into(), ..Default::default() };
+
     // The peer port runs the same code, and calls on it are cancelled as well. It does not offer
     // this service.
     let peers = server.launch.peer_url();
     for (endpoint, expected) in [(server.endpoint(), Code::Ok), (peers, Code::Unimplemented)] {
         let kv = KvClient::connect(endpoint).await.unwrap();
-        let code = |answer: Result<_, Status>| answer.err().map_or(Code::Ok, |status| status.code());
+        let code = |response: Result<_, Status>| response.err().map_or(Code::Ok, |status| status.code());
         assert_eq!(code(kv.clone().range(read()).await), expected);
+
         server.freeze();
-        let mut patient = kv.clone();
-        let patient = tokio::spawn(async move { patient.range(read()).await });
-        let mut impatient = tokio::task::JoinSet::new();
+        let mut pending = kv.clone();
+        let pending = tokio::spawn(async move { pending.range(read()).await });
+        let mut cancellations = tokio::task::JoinSet::new();
         for _ in 0..500 {
             let mut kv = kv.clone();
-            impatient.spawn(async move {
+            cancellations.spawn(async move {
                 tokio::time::timeout(Duration::from_millis(300), kv.range(read())).await.is_err()
             });
         }
-        assert!(impatient.join_all().await.into_iter().all(|cancelled| cancelled));
+        assert!(cancellations.join_all().await.into_iter().all(|cancelled| cancelled));
+
         server.go_on();
-        assert_eq!(code(patient.await.unwrap()), expected);
+        assert_eq!(code(pending.await.unwrap()), expected);
     }
 }
 
 #[tokio::test]
-async fn headers_may_be_as_large_as_tokens_and_baggage_are() {
+async fn large_headers_are_accepted() {
     let server = start_with(&[]);
     let mut request = Request::new(RangeRequest { key: "a".into(), ..Default::default() });
     request.metadata_mut().insert("baggage", "b".repeat(100_000).parse().unwrap());
@@ -158,14 +165,17 @@ async fn headers_may_be_as_large_as_tokens_and_baggage_are() {
 /// If a request is refused early, its client keeps sending the body until the response arrives.
 /// This must only end that request, however often it happens on a connection.
 #[test]
-fn late_data_of_answered_requests_does_not_end_the_connection() {
+fn data_on_finished_streams_does_not_close_the_connection() {
     const STREAMS: u32 = 1_500;
+
+    // HTTP/2 frame types.
     let data = 0;
     let headers = 1;
     let reset = 3;
     let settings = 4;
     let ping = 6;
     let goaway = 7;
+
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
         frame.extend([kind, flags]);
@@ -173,30 +183,34 @@ fn late_data_of_answered_requests_does_not_end_the_connection() {
         frame.extend(payload);
         frame
     };
+
     let server = start_with(&[]);
     let mut connection = TcpStream::connect(("127.0.0.1", server.launch.client_port)).unwrap();
     connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    let mut answers = connection.try_clone().unwrap();
+    let mut reader = connection.try_clone().unwrap();
+
     // Reads until `count` frames of a kind have arrived.
     let mut await_frames = |kind: u8, count: u32| {
         let mut seen = 0;
         while seen < count {
             let mut head = [0; 9];
-            answers.read_exact(&mut head).unwrap();
+            reader.read_exact(&mut head).unwrap();
             let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
-            answers.read_exact(&mut payload).unwrap();
+            reader.read_exact(&mut payload).unwrap();
             assert_ne!(head[3], goaway, "{}", String::from_utf8_lossy(&payload));
             seen += u32::from(head[3] == kind);
         }
     };
+
     let streams = || (0..STREAMS).map(|number| 2 * number + 1);
-    let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    sent.extend(frame(settings, 0, 0, &[]));
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    bytes.extend(frame(settings, 0, 0, &[]));
     // `GET /` with the authority `here`, as indexes of HPACK's static table. The stream stays open
     // for a body.
-    sent.extend(streams().flat_map(|stream| frame(headers, 0x4, stream, b"\x82\x86\x84\x41\x04here")));
-    connection.write_all(&sent).unwrap();
+    bytes.extend(streams().flat_map(|stream| frame(headers, 0x4, stream, b"\x82\x86\x84\x41\x04here")));
+    connection.write_all(&bytes).unwrap();
     await_frames(reset, STREAMS);
+
     let late = streams().flat_map(|stream| frame(data, 0, stream, b"late"));
     connection.write_all(&late.collect::<Vec<u8>>()).unwrap();
     connection.write_all(&frame(ping, 0, 0, b"are you?")).unwrap();
@@ -222,49 +236,52 @@ fn is_closed(connection: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn clients_leave_the_files_that_data_needs() {
+async fn client_connections_leave_file_descriptors_for_storage() {
     let server = start_with_files(256);
     let mut kv = connect(&server).await;
     let port = server.launch.client_port;
+
     let mut idle: Vec<TcpStream> =
         (0..400).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
     for number in 0..100 {
         kv.put(put(&format!("key{number}"), 100_000)).await.unwrap();
     }
+
     // Connections are accepted in order. Once the last one is closed, all others have been decided.
     let closed = || is_closed(idle.last_mut().unwrap()).then_some(());
-    eventually("the last client is turned away", Duration::from_secs(30), closed);
+    eventually("the last connection is rejected", Duration::from_secs(30), closed);
     let kept = idle.iter_mut().filter_map(|idle| (!is_closed(idle)).then_some(())).count();
     assert!((50..200).contains(&kept), "{kept} of 256 are kept");
-    assert_eq!(server.latest_log().matches("clients are turned away").count(), 1);
+    assert_eq!(server.latest_log().matches("refusing client connections").count(), 1);
+
     drop(idle);
-    let refused = eventually("there is room again", Duration::from_secs(30), || {
+    let rejected = eventually("connections are accepted again", Duration::from_secs(30), || {
         let page = std::panic::catch_unwind(|| tenure_harness::get(port, "/metrics")).ok()?.1;
         let line = page.lines().find(|line| line.starts_with("tenure_client_connections_refused_total"))?;
         line.rsplit(' ').next()?.parse::<usize>().ok()
     });
-    assert!(refused >= 400 - kept, "{refused} were counted");
+    assert!(rejected >= 400 - kept, "{rejected} were counted");
     kv.put(put("after", 1)).await.unwrap();
 }
 
 /// A client whose machine loses power does not close its connection. TCP keepalives must detect
 /// that.
 #[test]
-fn idle_connections_are_probed() {
+fn idle_connections_have_tcp_keepalive() {
     const KEEPALIVE_TIMER: &str = "02";
     let server = start_with(&[]);
     for port in [server.launch.client_port, server.launch.peer_port] {
         let _idle = TcpStream::connect(("127.0.0.1", port)).unwrap();
         eventually("the server's side has a timer of 15 s", Duration::from_secs(30), || {
             let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-            let ours = format!(":{port:04X}");
+            let port_suffix = format!(":{port:04X}");
             // Columns: number, local address, remote address, state, queues, timer and its
             // hundredths of a second.
             let mut timers = table.lines().filter_map(|line| {
                 let fields: Vec<&str> = line.split_whitespace().collect();
-                let established = fields[1].ends_with(&ours) && fields[3] == "01";
-                established.then(|| fields[5].split_once(':').unwrap()).map(|(kind, left)| {
-                    kind == KEEPALIVE_TIMER && u32::from_str_radix(left, 16).unwrap() <= 1_500
+                let established = fields[1].ends_with(&port_suffix) && fields[3] == "01";
+                established.then(|| fields[5].split_once(':').unwrap()).map(|(kind, remaining)| {
+                    kind == KEEPALIVE_TIMER && u32::from_str_radix(remaining, 16).unwrap() <= 1_500
                 })
             });
             timers.any(|probed| probed).then_some(())
@@ -273,23 +290,26 @@ fn idle_connections_are_probed() {
 }
 
 #[tokio::test]
-async fn clients_on_the_same_machine_may_use_a_unix_socket() {
+async fn clients_can_connect_over_unix_socket() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("clients.sock");
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     let url = format!("unix://{}", socket.display());
     launch.extra = vec![format!("--listen-client-urls={},{url}", launch.endpoint())];
     let mut server = Server::start_as(launch, home);
+
     for _ in 0..2 {
         let channel = Endpoint::from_shared(url.clone()).unwrap().connect().await.unwrap();
         KvClient::new(channel).put(put("a", 1)).await.unwrap();
         let mode = std::fs::metadata(&socket).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o660, "others must not connect");
+
         // The socket file of a killed server must not prevent the next start.
         server.kill();
         assert!(socket.exists());
         server.restart();
     }
+
     server.stop();
     assert!(!socket.exists());
 }
@@ -298,7 +318,7 @@ async fn clients_on_the_same_machine_may_use_a_unix_socket() {
 /// open files. If a sandbox forbids the first, clients have to wait; if it forbids the second,
 /// clients are refused.
 #[test]
-fn the_shipped_unit_allows_what_the_server_asks_of_the_system() {
+fn systemd_unit_allows_required_system_calls() {
     let unit = include_str!("../../../examples/deploy/tenured.service");
     let excluded = unit.lines().filter_map(|line| line.strip_prefix("SystemCallFilter=~"));
     let excluded: Vec<&str> = excluded.flat_map(str::split_whitespace).collect();

@@ -48,9 +48,9 @@ impl Client {
     }
 
     async fn hold(&mut self, request: AcquireLockRequest) -> LockGrant {
-        let answer = self.acquire(request).await.unwrap();
-        assert_eq!(answer.outcome(), Outcome::Granted);
-        answer.grants[0].clone()
+        let response = self.acquire(request).await.unwrap();
+        assert_eq!(response.outcome(), Outcome::Granted);
+        response.grants[0].clone()
     }
 
     fn acquiring(&self, request: AcquireLockRequest) -> tokio::task::JoinHandle<LockGrant> {
@@ -74,20 +74,23 @@ impl Client {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(BOUND, waiting).await.expect("the queue has another length");
+        tokio::time::timeout(BOUND, waiting).await.expect("the queue did not reach the expected length");
     }
 }
 
 #[tokio::test]
-async fn a_lock_goes_from_one_to_the_next_and_its_guard_with_it() {
+async fn release_grants_next_waiter_and_invalidates_guard() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.session(1).await;
+
     let first = client.hold(exclusive("jobs/nightly", 1, "a")).await;
     let again = client.hold(exclusive("jobs/nightly", 1, "a")).await;
-    assert_eq!(first, again, "asked again, the same");
+    assert_eq!(first, again, "acquire is idempotent");
+
     let waiting = client.acquiring(exclusive("jobs/nightly", 1, "b"));
     client.until_waiting("jobs/nightly", 1).await;
+
     let put = |guard: &Guard| {
         let mut request = Request::new(PutRequest { key: "set".into(), ..PutRequest::default() });
         request.metadata_mut().insert("tenure-guard", guard.text.parse().unwrap());
@@ -97,6 +100,7 @@ async fn a_lock_goes_from_one_to_the_next_and_its_guard_with_it() {
     let guard = first.guard.clone().unwrap();
     put(&guard).await.unwrap();
     let late = put(&guard);
+
     assert_eq!(client.release("jobs/nightly", first.token).await, Released::Released);
     let second = tokio::time::timeout(BOUND, waiting).await.unwrap().unwrap();
     assert!(second.token > first.token);
@@ -106,64 +110,71 @@ async fn a_lock_goes_from_one_to_the_next_and_its_guard_with_it() {
 }
 
 #[tokio::test]
-async fn who_does_not_wait_or_not_long_is_told_who_is_in_the_way() {
+async fn unsuccessful_acquire_reports_the_holder() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.session(1).await;
     let held = client.hold(exclusive("x", 1, "a")).await;
+
     for (wait_ms, keep_place, outcome) in
         [(0, false, Outcome::Busy), (20, false, Outcome::TimedOut), (20, true, Outcome::Queued)]
     {
         let request = AcquireLockRequest { wait_ms: Some(wait_ms), keep_place, ..exclusive("x", 1, "b") };
-        let answer = client.acquire(request).await.unwrap();
-        assert_eq!(answer.outcome(), outcome);
-        assert_eq!(answer.obstacle.unwrap().holders[0].token, held.token);
+        let response = client.acquire(request).await.unwrap();
+        assert_eq!(response.outcome(), outcome);
+        assert_eq!(response.obstacle.unwrap().holders[0].token, held.token);
         let waiting = i64::from(keep_place);
         assert_eq!(client.inspect("x").await.lock.unwrap().waiter_count, waiting);
     }
-    let gone = client.acquire(exclusive("x", 77, "c")).await.unwrap_err();
-    let details = gone.get_error_details();
-    assert_eq!((gone.code(), &*details.error_info().unwrap().reason), (Code::NotFound, "SESSION_GONE"));
+
+    let error = client.acquire(exclusive("x", 77, "c")).await.unwrap_err();
+    let details = error.get_error_details();
+    assert_eq!((error.code(), &*details.error_info().unwrap().reason), (Code::NotFound, "SESSION_GONE"));
 }
 
 #[tokio::test]
-async fn a_caller_who_goes_away_leaves_no_place_behind() {
+async fn cancelled_acquire_leaves_the_queue() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.session(1).await;
     let held = client.hold(exclusive("x", 1, "a")).await;
     let waiting = client.acquiring(exclusive("x", 1, "b"));
     client.until_waiting("x", 1).await;
+
     waiting.abort();
     client.until_waiting("x", 0).await;
+
     client.release("x", held.token).await;
     assert_eq!(client.inspect("x").await.lock.unwrap().holder_count, 0);
-    let left = RangeRequest {
+    let lock_keys = RangeRequest {
         key: "/_tenure/lock/".into(),
         range_end: "/_tenure/lock0".into(),
         ..Default::default()
     };
-    assert_eq!(client.kv.range(left).await.unwrap().into_inner().count, 0);
+    assert_eq!(client.kv.range(lock_keys).await.unwrap().into_inner().count, 0);
 }
 
 #[tokio::test]
-async fn the_next_is_granted_the_lock_of_a_lost_holder_though_nobody_calls() {
+async fn expired_holder_is_replaced_without_open_calls() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.session(1).await;
     client.session(2).await;
     client.hold(exclusive("x", 1, "a")).await;
-    let keep = AcquireLockRequest { wait_ms: Some(1), keep_place: true, ..exclusive("x", 2, "b") };
-    assert_eq!(client.acquire(keep).await.unwrap().outcome(), Outcome::Queued);
-    let followed = FollowLockRequest { name: "x".into(), session_id: 1, owner_id: "a".into() };
-    let mut events = client.locks.follow(followed).await.unwrap().into_inner();
+    let queued_request = AcquireLockRequest { wait_ms: Some(1), keep_place: true, ..exclusive("x", 2, "b") };
+    assert_eq!(client.acquire(queued_request).await.unwrap().outcome(), Outcome::Queued);
+
+    let follow_request = FollowLockRequest { name: "x".into(), session_id: 1, owner_id: "a".into() };
+    let mut events = client.locks.follow(follow_request).await.unwrap().into_inner();
     assert!(matches!(events.message().await.unwrap().unwrap().event, Some(Event::Granted(_))));
+
     client.lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
     match events.message().await.unwrap().unwrap().event {
         Some(Event::Ended(ended)) => assert_eq!(ended.how(), End::Expired),
         other => panic!("{other:?}"),
     }
     assert!(events.message().await.unwrap().is_none());
+
     let granted = async {
         loop {
             let inspected = client.inspect("x").await;
@@ -173,31 +184,34 @@ async fn the_next_is_granted_the_lock_of_a_lost_holder_though_nobody_calls() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(BOUND, granted).await.expect("nobody looked after the lock");
+    tokio::time::timeout(BOUND, granted).await.expect("the waiter was not granted the lock");
 }
 
 #[tokio::test]
-async fn storage_services_and_screens_are_told_of_every_change() {
+async fn watch_and_token_floor_report_every_change() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.session(1).await;
     let watch = WatchLocksRequest { name: String::new(), prefix: true };
-    let mut seen = client.locks.watch(watch).await.unwrap().into_inner();
-    assert!(seen.message().await.unwrap().unwrap().complete);
+    let mut updates = client.locks.watch(watch).await.unwrap().into_inner();
+    assert!(updates.message().await.unwrap().unwrap().complete);
+
     let held = client.hold(exclusive("x", 1, "a")).await;
-    let told = seen.message().await.unwrap().unwrap();
-    assert_eq!((&*told.locks[0].name, told.locks[0].holder_count), ("x", 1));
+    let update = updates.message().await.unwrap().unwrap();
+    assert_eq!((&*update.locks[0].name, update.locks[0].holder_count), ("x", 1));
+
     let floor = LockTokenFloorRequest { name: "x".into() };
     let mut floors = client.locks.token_floor(floor).await.unwrap().into_inner();
     assert_eq!(floors.message().await.unwrap().unwrap().floor, held.token);
     client.release("x", held.token).await;
     assert!(floors.message().await.unwrap().unwrap().floor > held.token);
+
     let listed = client.locks.list(ListLocksRequest::default()).await.unwrap().into_inner();
     assert!(listed.locks.is_empty());
 }
 
 #[tokio::test]
-async fn members_die_and_the_queue_goes_on_in_its_order() {
+async fn queue_order_survives_leader_failure() {
     let mut cluster = Cluster::start(3);
     let mut clients = Vec::new();
     for server in &cluster.members {
@@ -205,18 +219,20 @@ async fn members_die_and_the_queue_goes_on_in_its_order() {
     }
     clients[0].session(1).await;
     let mut held = clients[0].hold(exclusive("x", 1, "holder")).await;
+
     let leader = cluster.leader().await;
     // The waiters use the members that stay alive.
-    let stay: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
+    let survivors: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
     let mut waiting = Vec::new();
     for number in 0..6 {
-        let client = &mut clients[stay[number % 2]];
+        let client = &mut clients[survivors[number % 2]];
         waiting.push(client.acquiring(exclusive("x", 1, &format!("w{number}"))));
         client.until_waiting("x", number as i64 + 1).await;
     }
+
     cluster.members[leader].kill();
     for (number, next) in waiting.into_iter().enumerate() {
-        let client = &mut clients[stay[number % 2]];
+        let client = &mut clients[survivors[number % 2]];
         let release = async {
             loop {
                 let request =
@@ -228,7 +244,11 @@ async fn members_die_and_the_queue_goes_on_in_its_order() {
             }
         };
         tokio::time::timeout(BOUND, release).await.unwrap();
-        let granted = tokio::time::timeout(BOUND, next).await.expect("the next was not granted").unwrap();
+
+        let granted = tokio::time::timeout(BOUND, next)
+            .await
+            .expect("the next waiter was not granted the lock")
+            .unwrap();
         assert!(granted.token > held.token);
         held = granted;
     }
@@ -236,7 +256,7 @@ async fn members_die_and_the_queue_goes_on_in_its_order() {
 
 /// The long form has 10,000 waiters. The time per step is printed.
 #[tokio::test]
-async fn many_wait_for_one_lock_and_each_step_grants_it_to_the_next() {
+async fn each_release_grants_exactly_one_of_many_waiters() {
     let count = if tenure_harness::long() { 10_000 } else { 300 };
     let server = Server::start();
     let mut clients = Vec::new();
@@ -244,34 +264,37 @@ async fn many_wait_for_one_lock_and_each_step_grants_it_to_the_next() {
     for _ in 0..count / 100 {
         clients.push(Client::connect(&server).await);
     }
+
     clients[0].session(1).await;
     let mut held = clients[0].hold(exclusive("x", 1, "holder")).await;
-    let (granted, mut grants) = tokio::sync::mpsc::channel(count);
+    let (sender, mut grants) = tokio::sync::mpsc::channel(count);
     for number in 0..count {
         let mut client = clients[number % clients.len()].clone();
-        let granted = granted.clone();
+        let sender = sender.clone();
         tokio::spawn(async move {
             let grant = client.hold(exclusive("x", 1, &format!("w{number}"))).await;
-            granted.send((std::time::Instant::now(), grant)).await.unwrap();
+            sender.send((std::time::Instant::now(), grant)).await.unwrap();
         });
     }
     clients[0].until_waiting("x", count as i64).await;
-    let mut took = Vec::with_capacity(count);
+
+    let mut latencies = Vec::with_capacity(count);
     for _ in 0..count {
-        let released = std::time::Instant::now();
+        let released_at = std::time::Instant::now();
         assert_eq!(clients[0].release("x", held.token).await, Released::Released);
-        let (at, grant) =
+        let (granted_at, grant) =
             tokio::time::timeout(BOUND, grants.recv()).await.expect("a step granted nothing").unwrap();
         assert!(grant.token > held.token);
         assert!(grants.try_recv().is_err(), "a step granted the lock twice");
-        took.push(at - released);
+        latencies.push(granted_at - released_at);
         held = grant;
     }
-    took.sort();
+
+    latencies.sort();
     eprintln!(
-        "{count} waiters: a step takes {:?}, of a hundred one {:?}",
-        took[count / 2],
-        took[count * 99 / 100]
+        "{count} waiters: handover p50 {:?}, p99 {:?}",
+        latencies[count / 2],
+        latencies[count * 99 / 100]
     );
     assert_eq!(clients[0].release("x", held.token).await, Released::Released);
 }

@@ -18,7 +18,7 @@ use tenure_proto::tenure::v1::{
     AcquireLockRequest, Health, LockSpec, OpenSessionRequest, RegisterRequest, Registration,
 };
 
-/// Time limit for anything that happens by itself.
+/// Time limit for background work.
 const BOUND: Duration = Duration::from_secs(30);
 
 /// Metrics that every member has, even alone. They are used by the alerts and the dashboard of
@@ -126,11 +126,12 @@ impl Page {
     fn read(body: &str) -> Page {
         let mut series = BTreeMap::new();
         let mut kinds = BTreeMap::new();
-        let mut explained = BTreeSet::new();
+        let mut documented = BTreeSet::new();
+
         for line in body.lines().filter(|line| !line.is_empty()) {
             if let Some(comment) = line.strip_prefix("# HELP ") {
                 let (name, help) = comment.split_once(' ').unwrap();
-                assert!(!help.is_empty() && explained.insert(name.to_owned()), "{line}");
+                assert!(!help.is_empty() && documented.insert(name.to_owned()), "{line}");
             } else if let Some(comment) = line.strip_prefix("# TYPE ") {
                 let (name, kind) = comment.split_once(' ').unwrap();
                 assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
@@ -138,20 +139,22 @@ impl Page {
             } else {
                 let (name, value) = line.rsplit_once(' ').unwrap();
                 let family = name.split('{').next().unwrap();
-                let base = ["_bucket", "_sum", "_count"].iter().find_map(|end| family.strip_suffix(end));
+                let base =
+                    ["_bucket", "_sum", "_count"].iter().find_map(|suffix| family.strip_suffix(suffix));
                 let known = kinds.contains_key(family)
                     || base.is_some_and(|base| kinds.get(base).is_some_and(|kind| kind == "histogram"));
-                assert!(known, "{line} comes without its TYPE");
+                assert!(known, "{line} has no TYPE line");
                 let value: f64 = value.parse().unwrap_or_else(|_| panic!("{line}"));
-                assert!(series.insert(name.to_owned(), value).is_none(), "{line} is there twice");
+                assert!(series.insert(name.to_owned(), value).is_none(), "duplicate series: {line}");
             }
         }
-        assert_eq!(explained, kinds.keys().cloned().collect(), "each has HELP and TYPE");
+
+        assert_eq!(documented, kinds.keys().cloned().collect(), "each has HELP and TYPE");
         Page { series, kinds }
     }
 
     fn value(&self, series: &str) -> f64 {
-        *self.series.get(series).unwrap_or_else(|| panic!("{series} is not there"))
+        *self.series.get(series).unwrap_or_else(|| panic!("{series} is missing"))
     }
 
     /// Returns the sum of all series of this metric that contain all `labels`.
@@ -166,11 +169,13 @@ impl Page {
 }
 
 #[test]
-fn every_name_is_there_from_the_start() {
+fn all_metrics_exist_at_startup() {
     let server = Server::start();
     let page = Page::of(server.launch.client_port);
+
     let missing: Vec<_> = ALWAYS.iter().filter(|name| !page.kinds.contains_key(**name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
+
     let put = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";
     assert_eq!(page.value(&format!("grpc_server_started_total{{{put}}}")), 0.0);
     assert_eq!(page.value(&format!("grpc_server_handled_total{{{put},grpc_code=\"Unavailable\"}}")), 0.0);
@@ -178,6 +183,7 @@ fn every_name_is_there_from_the_start() {
     assert_eq!(page.value("tenure_registry_instances{state=\"passing\"}"), 0.0);
     assert_eq!(page.value("tenure_lock_grants_total"), 0.0);
     assert_eq!((page.value("etcd_server_has_leader"), page.value("etcd_server_is_leader")), (1.0, 1.0));
+
     assert!(page.value("process_resident_memory_bytes") > 1e6);
     assert!(page.value("process_open_fds") > 3.0);
     // A time in 2015. A smaller value would mean a wrong unit.
@@ -185,11 +191,12 @@ fn every_name_is_there_from_the_start() {
 }
 
 #[tokio::test]
-async fn what_is_asked_of_the_store_is_counted() {
+async fn kv_requests_are_counted() {
     let server = Server::start();
     let port = server.launch.client_port;
     let endpoint = server.endpoint();
     let before = Page::of(port);
+
     let mut kv = KvClient::connect(endpoint.clone()).await.unwrap();
     for number in 0..10 {
         let put = PutRequest { key: "a".into(), value: vec![number; 100].into(), ..Default::default() };
@@ -199,6 +206,7 @@ async fn what_is_asked_of_the_store_is_counted() {
     kv.compact(CompactionRequest { revision: 1_000, physical: false }).await.unwrap_err();
     let (status, _) = http_put(port);
     assert!(status.starts_with("HTTP/1.1 200"), "{status}");
+
     let page = Page::of(port);
     let put = ["grpc_method=\"Put\"", "etcdserverpb.KV"];
     assert_eq!(page.sum("grpc_server_started_total", &put), 11.0);
@@ -206,18 +214,21 @@ async fn what_is_asked_of_the_store_is_counted() {
     assert_eq!(page.sum("grpc_server_msg_received_total", &put), 11.0);
     assert_eq!(page.sum("grpc_server_msg_sent_total", &put), 11.0);
     assert_eq!(page.sum("grpc_server_handling_seconds_count", &put), 11.0);
-    let refused = ["grpc_method=\"Compact\"", "grpc_code=\"OutOfRange\""];
-    assert_eq!(page.sum("grpc_server_handled_total", &refused), 1.0);
+    let failed_compaction = ["grpc_method=\"Compact\"", "grpc_code=\"OutOfRange\""];
+    assert_eq!(page.sum("grpc_server_handled_total", &failed_compaction), 1.0);
+
     assert_eq!((page.value("etcd_mvcc_put_total"), page.value("etcd_mvcc_range_total")), (11.0, 1.0));
     assert_eq!(page.value("etcd_debugging_mvcc_keys_total"), 2.0);
     assert_eq!(page.value("etcd_debugging_mvcc_current_revision"), 12.0);
+
     let in_use = page.value("etcd_mvcc_db_total_size_in_use_in_bytes");
     assert!(in_use > 100.0 && page.value("etcd_mvcc_db_total_size_in_bytes") > 1_000.0 + in_use / 2.0);
     let status = MaintenanceClient::connect(endpoint).await.unwrap().status(StatusRequest {}).await;
     let status = status.unwrap().into_inner();
     assert_eq!(page.value("etcd_mvcc_db_total_size_in_bytes"), status.db_size as f64);
     assert_eq!(in_use, status.db_size_in_use as f64);
-    for (name, least) in [
+
+    for (name, min) in [
         ("etcd_disk_wal_fsync_duration_seconds_count", 10.0),
         ("etcd_disk_wal_write_bytes_total", 1_000.0),
         ("etcd_network_client_grpc_received_bytes_total", 1_000.0),
@@ -225,8 +236,8 @@ async fn what_is_asked_of_the_store_is_counted() {
         ("etcd_server_proposals_applied_total", 10.0),
         ("tenure_apply_duration_seconds_count", 10.0),
     ] {
-        let moved = page.value(name) - before.value(name);
-        assert!(moved >= least, "{name} moved by {moved} and not by {least}");
+        let increase = page.value(name) - before.value(name);
+        assert!(increase >= min, "{name} increased by {increase}, expected at least {min}");
     }
 }
 
@@ -236,24 +247,26 @@ fn http_put(port: u16) -> (String, String) {
 }
 
 #[tokio::test]
-async fn what_takes_too_long_is_logged() {
+async fn slow_requests_are_logged() {
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let bounds = ["--warning-apply-duration", "0s", "--warning-unary-request-duration", "0s"];
-    launch.extra.extend(bounds.map(str::to_owned));
+    let thresholds = ["--warning-apply-duration", "0s", "--warning-unary-request-duration", "0s"];
+    launch.extra.extend(thresholds.map(str::to_owned));
     let server = Server::start_as(launch, home);
+
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
     kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
-    for words in
+
+    for expected in
         ["\"msg\":\"apply request took too long\"", "\"method\":\"/etcdserverpb.KV/Put\",\"code\":\"OK\""]
     {
-        eventually(words, BOUND, || server.log().contains(words).then_some(()));
+        eventually(expected, BOUND, || server.log().contains(expected).then_some(()));
     }
     assert!(Page::of(server.launch.client_port).value("etcd_server_slow_apply_total") >= 1.0);
 }
 
 #[tokio::test]
-async fn what_recipes_do_is_counted() {
+async fn sessions_locks_and_instances_are_counted() {
     let server = Server::start();
     let port = server.launch.client_port;
     let endpoint = server.endpoint();
@@ -264,11 +277,12 @@ async fn what_recipes_do_is_counted() {
     };
     let holder = open().await;
     let waiter = open().await;
+
     let mut locks = LocksClient::connect(endpoint.clone()).await.unwrap();
     let mut acquire = async |session_id, keep_place| {
-        let locks_wanted = vec![LockSpec { name: "jobs/nightly".into(), ..Default::default() }];
+        let specs = vec![LockSpec { name: "jobs/nightly".into(), ..Default::default() }];
         let request = AcquireLockRequest {
-            locks: locks_wanted,
+            locks: specs,
             session_id,
             owner_id: "x".into(),
             keep_place,
@@ -279,6 +293,7 @@ async fn what_recipes_do_is_counted() {
     };
     acquire(holder, false).await;
     acquire(waiter, true).await;
+
     let mut registry = RegistryClient::connect(endpoint.clone()).await.unwrap();
     let registration = Registration {
         service: "web".into(),
@@ -291,6 +306,7 @@ async fn what_recipes_do_is_counted() {
     let health = Health::Passing as i32;
     let request = RegisterRequest { registration: Some(registration), health, ..Default::default() };
     registry.register(request).await.unwrap();
+
     let mut leases = LeaseClient::connect(endpoint).await.unwrap();
     leases.lease_grant(LeaseGrantRequest { ttl: 1, id: 77 }).await.unwrap();
 
@@ -312,33 +328,39 @@ async fn what_recipes_do_is_counted() {
     ] {
         assert_eq!(page.value(name), expected, "{name}");
     }
-    assert!(!page.series.keys().any(|series| series.contains("nightly")), "no name is a label");
+    assert!(
+        !page.series.keys().any(|series| series.contains("nightly")),
+        "lock names must not appear in labels"
+    );
+
     let expired = || {
         let page = Page::of(port);
         (page.value("etcd_debugging_server_lease_expired_total") == 1.0).then_some(page)
     };
-    let page = eventually("a lease that ran out is counted", BOUND, expired);
+    let page = eventually("the expired lease is counted", BOUND, expired);
     assert_eq!(page.value("tenure_lease_expiry_lateness_seconds_count"), 1.0);
     assert!(page.value("tenure_lease_expiry_lateness_seconds_sum") >= 0.2);
 }
 
 #[tokio::test]
-async fn members_tell_of_each_other() {
+async fn peer_metrics_are_exported() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader().await;
+
     for (number, member) in cluster.members.iter().enumerate() {
-        let there = || {
+        let page_with_traffic = || {
             let page = Page::of(member.launch.client_port);
-            let both = |name| page.sum(name, &["{"]) > 0.0;
-            let told =
-                both("etcd_network_peer_sent_bytes_total") && both("etcd_network_peer_received_bytes_total");
-            told.then_some(page)
+            let is_positive = |name| page.sum(name, &["{"]) > 0.0;
+            let has_traffic = is_positive("etcd_network_peer_sent_bytes_total")
+                && is_positive("etcd_network_peer_received_bytes_total");
+            has_traffic.then_some(page)
         };
-        let page = eventually("a member has spoken to others", BOUND, there);
+        let page = eventually("the member has peer traffic", BOUND, page_with_traffic);
+
         let missing: Vec<_> = OF_PEERS.iter().filter(|name| !page.kinds.contains_key(**name)).collect();
         assert!(missing.is_empty(), "{missing:?}");
-        let leads = if number == leader { 1.0 } else { 0.0 };
-        assert_eq!(page.value("etcd_server_is_leader"), leads);
+        let is_leader = if number == leader { 1.0 } else { 0.0 };
+        assert_eq!(page.value("etcd_server_is_leader"), is_leader);
         assert_eq!(page.sum("etcd_network_known_peers", &["Remote"]), 2.0);
         assert!(page.value("etcd_server_leader_changes_seen_total") >= 1.0);
         let round_trips = page.sum("etcd_network_peer_round_trip_time_seconds_count", &["To"]);
@@ -347,13 +369,14 @@ async fn members_tell_of_each_other() {
 }
 
 #[test]
-fn metrics_have_an_address_of_their_own() {
+fn metrics_can_be_served_on_a_separate_address() {
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let port = Launch::alone(Launch::program_under_test(), home.path()).client_port;
+    let port = tenure_harness::free_port();
     launch.extra = vec![format!("--listen-metrics-urls=http://127.0.0.1:{port}")];
     let server = Server::start_as(launch, home);
-    assert!(!server.log().contains("listen-metrics-urls"), "it is honoured");
+
+    assert!(!server.log().contains("listen-metrics-urls"), "the flag causes no warning");
     assert_eq!(Page::of(port).value("etcd_server_has_leader"), 1.0);
     for path in ["/health", "/livez", "/readyz"] {
         assert!(get(port, path).0.starts_with("HTTP/1.1 200"), "{path}");

@@ -47,7 +47,7 @@ fn settings(member: MemberId) -> Settings {
 }
 
 #[tokio::test]
-async fn a_member_is_a_store_as_recipes_want_it() {
+async fn node_passes_store_conformance_suite() {
     let home = tempfile::tempdir().unwrap();
     let member = MemberId(0xa1);
     let wal = Wal::open(Arc::new(Files), &home.path().join("wal"), WalOptions::default()).unwrap();
@@ -56,11 +56,13 @@ async fn a_member_is_a_store_as_recipes_want_it() {
     let clock = Arc::new(SystemClock::start());
     let node = Node::start(settings(member), clock, peers, wal, store).await.unwrap();
     node.ready(member).await.unwrap();
+
     let writer = node.writer.clone();
     let compact = async |revision| {
         let operation = Operation::Compact(CompactionRequest { revision, physical: false });
         writer.write(Command { operation: Some(operation), ..Command::default() }).await.unwrap();
     };
+
     conformance::conforms(node.here(), compact).await;
     node.stop().await;
 }

@@ -16,7 +16,7 @@ use tenure_proto::tenure::v1::*;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
-/// Time limit for anything that happens by itself and does not have to wait for a TTL.
+/// Time limit for background work that does not have to wait for a TTL.
 const BOUND: Duration = Duration::from_secs(60);
 const SERVICE: &str = "web";
 
@@ -74,15 +74,16 @@ impl Mirror {
     }
 
     /// Applies events until the condition holds.
-    async fn until(&mut self, what: &str, wanted: impl Fn(&Mirror) -> bool) {
-        let met = async {
-            while !wanted(self) {
-                let told = self.stream.message().await.unwrap().expect("the stream goes on");
-                self.take(told.event.unwrap());
+    async fn until(&mut self, description: &str, condition: impl Fn(&Mirror) -> bool) {
+        let apply_events = async {
+            while !condition(self) {
+                let response = self.stream.message().await.unwrap().expect("the stream ended");
+                self.take(response.event.unwrap());
             }
         };
-        let in_time = tokio::time::timeout(BOUND, met).await;
-        assert!(in_time.is_ok(), "{what}: {:?} {:?}", self.instances, self.removals);
+
+        let result = tokio::time::timeout(BOUND, apply_events).await;
+        assert!(result.is_ok(), "{description}: {:?} {:?}", self.instances, self.removals);
     }
 
     fn take(&mut self, event: Event) {
@@ -120,7 +121,7 @@ impl Mirror {
 }
 
 #[tokio::test]
-async fn an_instance_lives_drains_falls_silent_and_is_removed() {
+async fn instance_is_drained_lost_and_removed() {
     let server = Server::start();
     let mut client = client(server.endpoint());
     let policy = ServicePolicy { deregister_after_s: 3, min_available: 1, ..Default::default() };
@@ -134,10 +135,10 @@ async fn an_instance_lives_drains_falls_silent_and_is_removed() {
         assert_eq!((reply.outcome(), reply.ttl_s), (register_response::Outcome::Registered, 600));
         assert!(reply.header.unwrap().member_id != 0);
     }
-    mirror.until("both are there", |mirror| mirror.instances.len() == 2).await;
+    mirror.until("both are registered", |mirror| mirror.instances.len() == 2).await;
 
     // The instance is drained, and returns when the drain's deadline has passed.
-    let drain = Drain { deadline_s: 2, end: drain::End::Return.into(), ..Default::default() };
+    let drain = Drain { deadline_s: 5, end: drain::End::Return.into(), ..Default::default() };
     let request = SetInstanceRequest {
         service: SERVICE.into(),
         id: "2".into(),
@@ -147,8 +148,8 @@ async fn an_instance_lives_drains_falls_silent_and_is_removed() {
     let set = client.set_instance(request.clone()).await.unwrap().into_inner();
     assert_eq!(set.outcome(), set_instance_response::Outcome::Set);
     let other = SetInstanceRequest { id: "1".into(), ..request };
-    let refused = client.set_instance(other).await.unwrap().into_inner();
-    assert_eq!(refused.outcome(), set_instance_response::Outcome::MinAvailable);
+    let rejected = client.set_instance(other).await.unwrap().into_inner();
+    assert_eq!(rejected.outcome(), set_instance_response::Outcome::MinAvailable);
     mirror.until("it drains", |mirror| !mirror.instances["2"].routable).await;
     mirror.until("it is back", |mirror| mirror.instances["2"].routable).await;
 
@@ -159,15 +160,19 @@ async fn an_instance_lives_drains_falls_silent_and_is_removed() {
     mirror.until("it is lost", |mirror| mirror.health("1") == Some(Health::Lost)).await;
     assert_eq!(lookup(&mut client, true).await, ["2"]);
     mirror.until("it is removed", |mirror| mirror.health("1").is_none()).await;
-    let gone =
+
+    let deregistered =
         client.deregister(DeregisterRequest { service: SERVICE.into(), id: "2".into(), incarnation: 1 });
-    assert_eq!(gone.await.unwrap().into_inner().outcome(), deregister_response::Outcome::Deregistered);
+    assert_eq!(
+        deregistered.await.unwrap().into_inner().outcome(),
+        deregister_response::Outcome::Deregistered
+    );
     mirror.until("nothing is left", |mirror| mirror.instances.is_empty()).await;
     assert_eq!(mirror.removals, [("1".to_owned(), Reason::Expired), ("2".to_owned(), Reason::Deregistered)]);
 }
 
 #[tokio::test]
-async fn many_heartbeats_a_message_cost_no_log_entries() {
+async fn batched_heartbeats_write_no_log_entries() {
     let server = Server::start();
     let mut client = client(server.endpoint());
     let names: Vec<String> = (0..200).map(|number| number.to_string()).collect();
@@ -175,34 +180,37 @@ async fn many_heartbeats_a_message_cost_no_log_entries() {
     for name in &names {
         register(&mut client, registration(name, 600)).await;
     }
+
     let index = async || {
-        let mut status = MaintenanceClient::connect(server.endpoint()).await.unwrap();
-        status.status(StatusRequest {}).await.unwrap().into_inner().raft_index
+        let mut maintenance = MaintenanceClient::connect(server.endpoint()).await.unwrap();
+        maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_index
     };
     let before = index().await;
-    let (send, receive) = tokio::sync::mpsc::channel(4);
-    let requests = tokio_stream::wrappers::ReceiverStream::new(receive);
-    send.send(heartbeats(&names)).await.unwrap();
-    let mut answers = client.heartbeat(requests).await.unwrap().into_inner();
+
+    let (sender, receiver) = tokio::sync::mpsc::channel(4);
+    let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
+    sender.send(heartbeats(&names)).await.unwrap();
+    let mut responses = client.heartbeat(requests).await.unwrap().into_inner();
     for _ in 0..50 {
-        let answer = answers.message().await.unwrap().unwrap();
+        let response = responses.message().await.unwrap().unwrap();
         let alive = |result: &HeartbeatResult| {
             (result.outcome(), result.ttl_s) == (heartbeat_result::Outcome::Alive, 600)
         };
-        assert!(answer.results.len() == 200 && answer.results.iter().all(alive));
-        send.send(heartbeats(&names)).await.unwrap();
+        assert!(response.results.len() == 200 && response.results.iter().all(alive));
+        sender.send(heartbeats(&names)).await.unwrap();
     }
-    let grown = index().await - before;
-    assert!(grown < 5, "10,000 heartbeats made {grown} log entries");
+
+    let new_entries = index().await - before;
+    assert!(new_entries < 5, "10,000 heartbeats made {new_entries} log entries");
 
     let unknown = client.beat(heartbeats(&["nobody"])).await.unwrap().into_inner();
     assert_eq!(unknown.results[0].outcome(), heartbeat_result::Outcome::NotRegistered);
-    let nonsense = client.beat(heartbeats(&[""])).await.unwrap_err();
-    assert_eq!(nonsense.code(), Code::InvalidArgument);
+    let error = client.beat(heartbeats(&[""])).await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
-async fn a_follower_resumes_or_is_told_all_anew() {
+async fn watch_resumes_or_resends_snapshot_after_compaction() {
     let server = Server::start();
     let mut client = client(server.endpoint());
     register(&mut client, registration("1", 600)).await;
@@ -211,41 +219,44 @@ async fn a_follower_resumes_or_is_told_all_anew() {
     let revision = mirror.revision;
     let known = mirror.instances.clone();
     drop(mirror);
+
     let last = register(&mut client, registration("2", 600)).await;
     let mut resumed = Mirror::open(client.clone(), revision).await;
     resumed.instances = known;
-    resumed.until("what was missed", |mirror| mirror.instances.len() == 2).await;
+    resumed.until("the missed registration", |mirror| mirror.instances.len() == 2).await;
 
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
-    let at = last.header.unwrap().revision;
-    kv.compact(CompactionRequest { revision: at, physical: true }).await.unwrap();
+    let compacted = last.header.unwrap().revision;
+    kv.compact(CompactionRequest { revision: compacted, physical: true }).await.unwrap();
     let mut late = Mirror::open(client, revision).await;
     late.revision = 0;
-    late.until("all anew", |mirror| mirror.revision >= at).await;
+    late.until("a new snapshot", |mirror| mirror.revision >= compacted).await;
     assert_eq!(late.instances, resumed.instances);
 }
 
 #[tokio::test]
-async fn a_follower_of_a_quiet_service_is_told_how_far_it_is() {
+async fn idle_watch_receives_bookmarks() {
     let server = Server::start();
     let mut client = client(server.endpoint());
     register(&mut client, registration("1", 600)).await;
     let mut mirror = Mirror::open(client, 0).await;
     mirror.until("the snapshot", |mirror| mirror.revision > 0).await;
+
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
     let put = PutRequest { key: "elsewhere".into(), ..Default::default() };
     let revision = kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
-    mirror.until("a bookmark behind the put", |mirror| mirror.revision >= revision).await;
+    mirror.until("a bookmark after the put", |mirror| mirror.revision >= revision).await;
     assert_eq!(mirror.instances.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn instances_outlive_their_leader() {
+async fn instances_survive_leader_failure() {
     const TTL_S: i64 = 10;
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let survivor = (leader + 1) % 3;
     let mut client = client(cluster.members[survivor].endpoint());
+
     let names: Vec<String> = (0..50).map(|number| number.to_string()).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     futures::future::join_all(names.iter().map(|name| {
@@ -254,45 +265,51 @@ async fn instances_outlive_their_leader() {
     }))
     .await;
     let mut mirror = Mirror::open(client.clone(), 0).await;
-    mirror.until("all are there", |mirror| mirror.instances.len() == 50).await;
+    mirror.until("all are registered", |mirror| mirror.instances.len() == 50).await;
 
-    let beaten = std::time::Instant::now();
+    let last_heartbeat = std::time::Instant::now();
     client.beat(heartbeats(&names)).await.unwrap();
     cluster.members[leader].kill();
-    let next = cluster.leader_other_than(Some(leader)).await;
+    let new_leader = cluster.leader_other_than(Some(leader)).await;
+
     // No heartbeats are sent any more. No instance may be stale before its TTL has passed,
     // whichever member leads. As all become stale together, none is marked as lost.
-    mirror.until("one is stale", |mirror| mirror.instances.values().any(|one| one.stale)).await;
+    mirror.until("one is stale", |mirror| mirror.instances.values().any(|instance| instance.stale)).await;
     assert!(
-        beaten.elapsed() >= Duration::from_secs(TTL_S as u64),
+        last_heartbeat.elapsed() >= Duration::from_secs(TTL_S as u64),
         "stale {:?} after its heartbeat",
-        beaten.elapsed()
+        last_heartbeat.elapsed()
     );
     mirror
-        .until("all are stale", |mirror| mirror.instances.values().filter(|one| one.stale).count() == 50)
+        .until("all are stale", |mirror| {
+            mirror.instances.values().filter(|instance| instance.stale).count() == 50
+        })
         .await;
-    assert_eq!(lookup(&mut client, true).await.len(), 50, "leader is {next}");
+    assert_eq!(lookup(&mut client, true).await.len(), 50, "leader is {new_leader}");
 
     // A heartbeat makes an instance healthy again.
     let results = client.beat(heartbeats(&names)).await.unwrap().into_inner().results;
     assert!(results.iter().all(|result| result.outcome() == heartbeat_result::Outcome::Alive));
-    mirror.until("all are well", |mirror| mirror.instances.values().all(|one| !one.stale)).await;
+    mirror.until("none is stale", |mirror| mirror.instances.values().all(|instance| !instance.stale)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_alone_still_answers_lookups() {
+async fn member_without_quorum_serves_only_serializable_lookups() {
     let mut cluster = Cluster::start(3);
     let mut client = client(cluster.members[0].endpoint());
     register(&mut client, registration("1", 600)).await;
+
     cluster.members[1].kill();
     cluster.members[2].kill();
+
     let request = LookupRequest { services: of_service(), serializable: true, ..Default::default() };
     let reply = client.lookup(request).await.unwrap().into_inner();
     assert_eq!(ids(&reply.instances), ["1"]);
+
     // A linearizable lookup must fail instead of returning an empty list.
-    let newest = LookupRequest { services: of_service(), ..Default::default() };
+    let linearizable = LookupRequest { services: of_service(), ..Default::default() };
     assert!(matches!(
-        client.lookup(newest).await.unwrap_err().code(),
+        client.lookup(linearizable).await.unwrap_err().code(),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
     ));
 }
@@ -303,6 +320,7 @@ async fn below(endpoint: String, prefix: &str) -> Vec<(String, String)> {
     let mut range_end = prefix.as_bytes().to_vec();
     *range_end.last_mut().unwrap() += 1;
     let request = RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+
     let mut kv = KvClient::new(Endpoint::from_shared(endpoint).unwrap().connect_lazy());
     let kvs = kv.range(request).await.unwrap().into_inner().kvs;
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -310,16 +328,16 @@ async fn below(endpoint: String, prefix: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_readers_keys_follow_the_instances_at_every_member_and_through_a_leaders_death() {
+async fn projections_track_instances_across_leader_failure() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
-    let one = (leader + 1) % 3;
-    let two = (leader + 2) % 3;
+    let follower_a = (leader + 1) % 3;
+    let follower_b = (leader + 2) % 3;
     let endpoint = |member: usize| cluster.members[member].endpoint();
-    let mut at_one = client(endpoint(one));
-    let mut at_two = client(endpoint(two));
-    let read_at_one = endpoint(one);
-    let read_at_two = endpoint(two);
+    let mut client_a = client(endpoint(follower_a));
+    let mut client_b = client(endpoint(follower_b));
+    let endpoint_a = endpoint(follower_a);
+    let endpoint_b = endpoint(follower_b);
     let with_endpoint = |id: &str, ttl_s| Registration {
         endpoints: vec![tenure_proto::tenure::v1::Endpoint {
             host: format!("10.0.0.{id}"),
@@ -328,8 +346,9 @@ async fn other_readers_keys_follow_the_instances_at_every_member_and_through_a_l
         }],
         ..registration(id, ttl_s)
     };
+
     // Instances that existed before the projections must appear as well.
-    register(&mut at_one, with_endpoint("1", 600)).await;
+    register(&mut client_a, with_endpoint("1", 600)).await;
     let naming = projection::Naming { target: "services/web".into() };
     let skydns = projection::SkyDns { domain: "web.services.local".into(), ..Default::default() };
     let into = [projection::Into::Naming(naming), projection::Into::Skydns(skydns)];
@@ -337,41 +356,45 @@ async fn other_readers_keys_follow_the_instances_at_every_member_and_through_a_l
     let policy = ServicePolicy { projections, ..Default::default() };
     let request =
         SetServicePolicyRequest { service: SERVICE.into(), policy: Some(policy), ..Default::default() };
-    at_two.set_service_policy(request.clone()).await.unwrap();
-    register(&mut at_two, with_endpoint("2", 600)).await;
-    register(&mut at_two, with_endpoint("3", 3)).await;
-    let naming = below(read_at_two.clone(), "services/").await;
+    client_b.set_service_policy(request.clone()).await.unwrap();
+
+    register(&mut client_b, with_endpoint("2", 600)).await;
+    register(&mut client_b, with_endpoint("3", 600)).await;
+    let naming = below(endpoint_b.clone(), "services/").await;
     let address = |id: &str| (format!("services/web/{id}"), format!(r#"{{"Op":0,"Addr":"10.0.0.{id}:80"}}"#));
     assert_eq!(naming, ["1", "2", "3"].map(address));
-    let skydns = below(read_at_one.clone(), "/skydns/").await;
+    let skydns = below(endpoint_a.clone(), "/skydns/").await;
     let first = r#"{"host":"10.0.0.1","port":80,"weight":100,"ttl":30}"#;
     assert_eq!(skydns[0], ("/skydns/local/services/web/1".to_owned(), first.to_owned()));
     assert_eq!(skydns.len(), 3);
 
     // Another service may not use the same target.
     let clash = SetServicePolicyRequest { service: "other".into(), ..request };
-    let refused = at_one.set_service_policy(clash).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    let error = client_a.set_service_policy(clash).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
 
-    // The second instance is taken out for maintenance. The third falls silent while the leader
-    // dies, and is marked as lost by the next one.
+    // The second instance is taken out for maintenance.
     let maintenance = SetInstanceRequest {
         service: SERVICE.into(),
         id: "2".into(),
         change: Some(Change::Maintenance(true)),
         ..Default::default()
     };
-    at_one.set_instance(maintenance).await.unwrap();
-    assert_eq!(below(read_at_two.clone(), "services/web/2").await, []);
+    client_a.set_instance(maintenance).await.unwrap();
+    assert_eq!(below(endpoint_b.clone(), "services/web/2").await, []);
+
+    // The third shortens its TTL just before the leader dies, and the next leader marks it as lost.
+    register(&mut client_b, Registration { sequence: 1, ..with_endpoint("3", 3) }).await;
     cluster.members[leader].kill();
     cluster.leader_other_than(Some(leader)).await;
-    let mut mirror = Mirror::open(at_one.clone(), 0).await;
+    let mut mirror = Mirror::open(client_a.clone(), 0).await;
     mirror.until("the third is lost", |mirror| mirror.health("3") == Some(Health::Lost)).await;
-    assert_eq!(below(read_at_one.clone(), "services/").await, [address("1")]);
-    assert_eq!(below(read_at_two, "/skydns/").await.len(), 1);
-    assert_eq!(lookup(&mut at_two, true).await, ["1"]);
-    let gone =
-        at_two.deregister(DeregisterRequest { service: SERVICE.into(), id: "1".into(), incarnation: 0 });
-    gone.await.unwrap();
-    assert_eq!(below(read_at_one, "services/").await, []);
+    assert_eq!(below(endpoint_a.clone(), "services/").await, [address("1")]);
+    assert_eq!(below(endpoint_b, "/skydns/").await.len(), 1);
+    assert_eq!(lookup(&mut client_b, true).await, ["1"]);
+
+    let deregistered =
+        client_b.deregister(DeregisterRequest { service: SERVICE.into(), id: "1".into(), incarnation: 0 });
+    deregistered.await.unwrap();
+    assert_eq!(below(endpoint_a, "services/").await, []);
 }

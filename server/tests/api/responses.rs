@@ -145,7 +145,7 @@ async fn stalled_websocket_loses_its_response() {
 }
 
 #[tokio::test]
-async fn deletion_whose_previous_values_cannot_be_sent_deletes_nothing() {
+async fn delete_with_oversized_prev_kvs_deletes_nothing() {
     let server = start("--max-response-bytes=2MiB").await;
     let mut kv = connect(&server).await;
 

@@ -93,19 +93,20 @@ fn because(status: &Status) -> (Code, String) {
 }
 
 #[tokio::test]
-async fn a_session_is_opened_kept_looked_at_and_closed() {
+async fn session_can_be_opened_inspected_renewed_and_closed() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
+
     let session = client.open("key").await;
     assert_eq!((session.ttl, &*session.labels["host"]), (60, "batch-3"));
     assert_eq!(client.open("key").await, session);
-    let raw = client.open("").await.id;
+    let unkeyed = client.open("").await.id;
     client.put("mine", session.id).await;
 
     let found = client.get(session.id).await;
     assert_eq!(found.session.as_ref(), Some(&session));
     assert!((1..=60).contains(&found.remaining));
-    assert_eq!(found.belongings.iter().map(|it| &it.key[..]).collect::<Vec<_>>(), [b"mine"]);
+    assert_eq!(found.belongings.iter().map(|item| &item.key[..]).collect::<Vec<_>>(), [b"mine"]);
 
     let list = client.sessions.list(ListSessionsRequest { limit: 1, after: 0 }).await.unwrap().into_inner();
     let first = list.sessions[0].id;
@@ -113,27 +114,29 @@ async fn a_session_is_opened_kept_looked_at_and_closed() {
     let rest =
         client.sessions.list(ListSessionsRequest { limit: 0, after: first }).await.unwrap().into_inner();
     assert_eq!(rest.sessions.len() + 1, 2);
-    assert!([session.id, raw].contains(&first) && [session.id, raw].contains(&rest.sessions[0].id));
+    assert!([session.id, unkeyed].contains(&first) && [session.id, unkeyed].contains(&rest.sessions[0].id));
 
-    let beats = client.beat(vec![session.id, 5, raw]).await;
+    let beats = client.beat(vec![session.id, 5, unkeyed]).await;
     assert_eq!(
         beats.iter().map(|beat| (beat.session, beat.ttl)).collect::<Vec<_>>(),
-        [(session.id, 60), (5, 0), (raw, 60)]
+        [(session.id, 60), (5, 0), (unkeyed, 60)]
     );
+
     let close = CloseSessionRequest { session: session.id };
     assert!(client.sessions.close(close).await.unwrap().into_inner().closed);
     assert!(!client.sessions.close(close).await.unwrap().into_inner().closed);
     assert!(client.keys("mine", "").await.is_empty());
-    let gone = client.get(session.id).await;
-    assert_eq!((gone.session, gone.ended.unwrap().how()), (None, How::Closed));
+    let closed = client.get(session.id).await;
+    assert_eq!((closed.session, closed.ended.unwrap().how()), (None, How::Closed));
 }
 
 #[tokio::test]
-async fn whoever_beats_for_a_session_that_was_killed_is_told_the_reason() {
+async fn renewal_of_ended_session_reports_the_reason() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let killed = client.open("").await.id;
     let revoked = client.open("").await.id;
+
     let kill = KillSessionRequest {
         session: killed,
         reason: "host is dead".into(),
@@ -142,6 +145,7 @@ async fn whoever_beats_for_a_session_that_was_killed_is_told_the_reason() {
     };
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
     client.lease.lease_revoke(LeaseRevokeRequest { id: revoked }).await.unwrap();
+
     let beats = client.beat(vec![killed, revoked]).await;
     let first = beats[0].ended.clone().unwrap();
     let second = beats[1].ended.clone().unwrap();
@@ -156,7 +160,7 @@ async fn whoever_beats_for_a_session_that_was_killed_is_told_the_reason() {
 /// lost it, the holder's guarded writes are refused from then on, and the next waiter gets the lock
 /// although it has no call open.
 #[tokio::test]
-async fn a_killed_holder_is_told_why_and_the_next_in_line_needs_no_call() {
+async fn killing_session_notifies_holder_and_grants_next_waiter() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let mut locks = LocksClient::connect(server.endpoint()).await.unwrap();
@@ -170,12 +174,13 @@ async fn a_killed_holder_is_told_why_and_the_next_in_line_needs_no_call() {
         keep_place: true,
         ..AcquireLockRequest::default()
     };
+
     let granted = locks.acquire(acquire(holder)).await.unwrap().into_inner();
     let guard = granted.grants[0].guard.clone().unwrap().text;
     let queued = locks.acquire(acquire(waiter)).await.unwrap().into_inner();
     assert_eq!(queued.outcome(), acquire_lock_response::Outcome::Queued);
     let follow = FollowLockRequest { name: "jobs".into(), session_id: holder, owner_id: "cron".into() };
-    let mut told = locks.follow(follow).await.unwrap().into_inner();
+    let mut events = locks.follow(follow).await.unwrap().into_inner();
     client.kv.put(guarded(put("work"), &guard)).await.unwrap();
 
     let kill = KillSessionRequest {
@@ -185,19 +190,20 @@ async fn a_killed_holder_is_told_why_and_the_next_in_line_needs_no_call() {
         skip_delay: false,
     };
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
+
     let ended = loop {
-        let event = tokio::time::timeout(BOUND, told.message()).await.unwrap().unwrap().unwrap();
+        let event = tokio::time::timeout(BOUND, events.message()).await.unwrap().unwrap().unwrap();
         if let Some(lock_event::Event::Ended(ended)) = event.event {
             break ended;
         }
     };
     assert_eq!((ended.how(), &*ended.reason, &*ended.by), (lock_event::End::Killed, "host is dead", "ops"));
-    let refused = client.kv.put(guarded(put("work"), &guard)).await.unwrap_err();
-    assert_eq!(because(&refused), (Code::FailedPrecondition, "STALE_TOKEN".into()));
+    let error = client.kv.put(guarded(put("work"), &guard)).await.unwrap_err();
+    assert_eq!(because(&error), (Code::FailedPrecondition, "STALE_TOKEN".into()));
 
     // Reads the keys directly, because a call to the lock service could itself trigger the grant.
-    let next = format!("/_tenure/lock/jobs/holder/{waiter:016x}/cron");
-    let range = RangeRequest { key: next.clone().into(), ..RangeRequest::default() };
+    let waiter_key = format!("/_tenure/lock/jobs/holder/{waiter:016x}/cron");
+    let range = RangeRequest { key: waiter_key.clone().into(), ..RangeRequest::default() };
     let token = tokio::time::timeout(BOUND, async {
         loop {
             let found = client.kv.range(range.clone()).await.unwrap().into_inner().kvs;
@@ -207,18 +213,19 @@ async fn a_killed_holder_is_told_why_and_the_next_in_line_needs_no_call() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     });
-    let token = token.await.expect("the next in line holds the lock");
-    client.kv.put(guarded(put("work"), &guard::text(next.as_bytes(), token))).await.unwrap();
+    let token = token.await.expect("the waiter was not granted the lock");
+    client.kv.put(guarded(put("work"), &guard::text(waiter_key.as_bytes(), token))).await.unwrap();
 }
 
 /// The successor's term must start in the revision that ends the old one. Otherwise there would be
 /// a moment without a leader, although the old one closed its session in an orderly way.
 #[tokio::test]
-async fn a_leader_who_closes_his_session_hands_over_in_that_very_revision() {
+async fn closing_leader_session_hands_over_in_the_same_revision() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let channel = Channel::from_shared(server.endpoint()).unwrap().connect().await.unwrap();
     let mut elections = ElectionsClient::new(channel);
+
     let mut sessions = Vec::new();
     for candidate in ["n1", "n2"] {
         sessions.push(client.open("").await.id);
@@ -231,9 +238,11 @@ async fn a_leader_who_closes_his_session_hands_over_in_that_very_revision() {
         elections.stand(request).await.unwrap();
     }
     let held = client.get(sessions[0]).await.belongings;
-    assert!(held.iter().any(|it| (&*it.kind, &*it.name) == ("election", "db/main")), "{held:?}");
+    assert!(held.iter().any(|item| (&*item.kind, &*item.name) == ("election", "db/main")), "{held:?}");
+
     let close = CloseSessionRequest { session: sessions[0] };
     assert!(client.sessions.close(close).await.unwrap().into_inner().closed);
+
     let history = ElectionHistoryRequest { name: "db/main".into(), before_epoch: 0, limit: 10 };
     let terms = elections.history(history).await.unwrap().into_inner().terms;
     let second = &terms[0];
@@ -245,7 +254,7 @@ async fn a_leader_who_closes_his_session_hands_over_in_that_very_revision() {
 
 /// Any member serves a session, and a heartbeat stream answers each message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_are_the_clusters_whichever_member_is_asked() {
+async fn session_is_served_by_every_member() {
     let cluster = Cluster::start(3);
     let mut clients = Vec::new();
     for server in &cluster.members {
@@ -253,99 +262,110 @@ async fn sessions_are_the_clusters_whichever_member_is_asked() {
     }
     let session = clients[0].open("key").await;
     assert_eq!(clients[1].open("key").await, session);
-    let (tell, told) = tokio::sync::mpsc::channel(4);
-    let beats = tokio_stream::wrappers::ReceiverStream::new(told);
-    let mut answers = clients[2].sessions.keep_alive(beats).await.unwrap().into_inner();
+
+    let (sender, receiver) = tokio::sync::mpsc::channel(4);
+    let beats = tokio_stream::wrappers::ReceiverStream::new(receiver);
+    let mut responses = clients[2].sessions.keep_alive(beats).await.unwrap().into_inner();
     for _ in 0..3 {
-        tell.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
-        let answer = tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().unwrap();
-        assert_eq!((answer.beats[0].session, answer.beats[0].ttl), (session.id, 60));
+        sender.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
+        let response = tokio::time::timeout(BOUND, responses.message()).await.unwrap().unwrap().unwrap();
+        assert_eq!((response.beats[0].session, response.beats[0].ttl), (session.id, 60));
     }
+
     let close = CloseSessionRequest { session: session.id };
     assert!(clients[1].sessions.close(close).await.unwrap().into_inner().closed);
-    tell.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
-    let answer = tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().unwrap();
-    assert_eq!((answer.beats[0].ttl, answer.beats[0].ended.as_ref().unwrap().how()), (0, How::Closed));
-    drop(tell);
-    assert!(tokio::time::timeout(BOUND, answers.message()).await.unwrap().unwrap().is_none());
+    sender.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
+    let response = tokio::time::timeout(BOUND, responses.message()).await.unwrap().unwrap().unwrap();
+    assert_eq!((response.beats[0].ttl, response.beats[0].ended.as_ref().unwrap().how()), (0, How::Closed));
+
+    drop(sender);
+    assert!(tokio::time::timeout(BOUND, responses.message()).await.unwrap().unwrap().is_none());
 }
 
 #[tokio::test]
-async fn what_is_asked_wrongly_is_refused_with_a_reason() {
+async fn invalid_session_requests_fail_with_a_reason() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
+
     let open = OpenSessionRequest { ttl: 0, ..OpenSessionRequest::default() };
-    let refused = client.sessions.open(open).await.unwrap_err();
-    assert_eq!(because(&refused), (Code::InvalidArgument, "TTL_OUT_OF_RANGE".into()));
-    let refused = client
+    let error = client.sessions.open(open).await.unwrap_err();
+    assert_eq!(because(&error), (Code::InvalidArgument, "TTL_OUT_OF_RANGE".into()));
+
+    let error = client
         .sessions
         .beat(BeatRequest { sessions: vec![1; 10_001], ..Default::default() })
         .await
         .unwrap_err();
-    assert_eq!(because(&refused), (Code::InvalidArgument, "INVALID".into()));
+    assert_eq!(because(&error), (Code::InvalidArgument, "INVALID".into()));
 }
 
 #[tokio::test]
-async fn a_guard_that_does_not_hold_stops_the_whole_request() {
+async fn stale_guard_rejects_the_whole_request() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let token = client.put("holder", 0).await;
-    let good = guard::text(b"holder", token);
+    let valid = guard::text(b"holder", token);
     let stale = guard::text(b"holder", token - 1);
     let stale_token = (Code::FailedPrecondition, "STALE_TOKEN".to_owned());
 
-    client.kv.put(guarded(put("a"), &good)).await.unwrap();
-    for guards in [stale.clone(), format!("{good},{stale}"), guard::text(b"nobody", 5)] {
-        let refused = client.kv.put(guarded(put("b"), &guards)).await.unwrap_err();
-        assert_eq!(because(&refused), stale_token, "{guards}");
+    client.kv.put(guarded(put("a"), &valid)).await.unwrap();
+    for guards in [stale.clone(), format!("{valid},{stale}"), guard::text(b"nobody", 5)] {
+        let error = client.kv.put(guarded(put("b"), &guards)).await.unwrap_err();
+        assert_eq!(because(&error), stale_token, "{guards}");
     }
-    let mut twice = guarded(put("b"), &good);
+
+    let mut twice = guarded(put("b"), &valid);
     twice.metadata_mut().append("tenure-guard", stale.parse().unwrap());
     assert_eq!(because(&client.kv.put(twice).await.unwrap_err()), stale_token);
-    let refused = client.kv.delete_range(guarded(delete("a", ""), &stale)).await.unwrap_err();
-    assert_eq!(because(&refused), stale_token);
+    let error = client.kv.delete_range(guarded(delete("a", ""), &stale)).await.unwrap_err();
+    assert_eq!(because(&error), stale_token);
+
     // The comparison fails, but the stale guard must also prevent the `failure` branch.
     let txn = TxnRequest {
         compare: vec![guard::compare(b"a", 1)],
         success: Vec::new(),
         failure: vec![op(Operation::RequestPut(put("b")))],
     };
-    let refused = client.kv.txn(guarded(txn.clone(), &stale)).await.unwrap_err();
-    assert_eq!(because(&refused), stale_token);
+    let error = client.kv.txn(guarded(txn.clone(), &stale)).await.unwrap_err();
+    assert_eq!(because(&error), stale_token);
+
     let read_only = TxnRequest {
         success: vec![op(Operation::RequestRange(RangeRequest { key: "a".into(), ..Default::default() }))],
         ..TxnRequest::default()
     };
     assert_eq!(because(&client.kv.txn(guarded(read_only, &stale)).await.unwrap_err()), stale_token);
-    assert_eq!(client.keys("a", "c").await, ["a"], "nothing of it was done");
-    client.kv.txn(guarded(txn, &good)).await.unwrap();
+
+    assert_eq!(client.keys("a", "c").await, ["a"], "no rejected request took effect");
+    client.kv.txn(guarded(txn, &valid)).await.unwrap();
     assert_eq!(client.keys("a", "c").await, ["a", "b"]);
 
-    let refused = client.kv.put(guarded(put("c"), "nonsense")).await.unwrap_err();
-    assert_eq!(because(&refused), (Code::InvalidArgument, "INVALID".into()));
+    let error = client.kv.put(guarded(put("c"), "nonsense")).await.unwrap_err();
+    assert_eq!(because(&error), (Code::InvalidArgument, "INVALID".into()));
 }
 
 #[tokio::test]
-async fn clients_read_the_servers_own_keys_and_write_none() {
+async fn reserved_keys_are_read_only_for_clients() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     let session = client.open("key").await;
-    let own = client.keys("/_tenure/", "/_tenure0").await;
-    assert_eq!(own.len(), 2, "{own:?}");
+    let reserved_keys = client.keys("/_tenure/", "/_tenure0").await;
+    assert_eq!(reserved_keys.len(), 2, "{reserved_keys:?}");
     let reserved = (Code::PermissionDenied, "RESERVED".to_owned());
 
-    let refused = client.kv.put(put("/_tenure/session/x")).await.unwrap_err();
-    assert_eq!(because(&refused), reserved);
+    let error = client.kv.put(put("/_tenure/session/x")).await.unwrap_err();
+    assert_eq!(because(&error), reserved);
     for (key, range_end) in
         [("/_tenure/opened/key", ""), ("/_tenure/", "/_tenure0"), ("/_tenure/a", "/_tenure/z")]
     {
-        let refused = client.kv.delete_range(delete(key, range_end)).await.unwrap_err();
-        assert_eq!(because(&refused), reserved);
+        let error = client.kv.delete_range(delete(key, range_end)).await.unwrap_err();
+        assert_eq!(because(&error), reserved);
     }
+
     let nested =
         TxnRequest { failure: vec![op(Operation::RequestPut(put("/_tenure/x")))], ..Default::default() };
     let txn = TxnRequest { success: vec![op(Operation::RequestTxn(nested))], ..Default::default() };
     assert_eq!(because(&client.kv.txn(txn).await.unwrap_err()), reserved);
+
     let finished = Program::start(
         &NEW.etcdctl(),
         &[&format!("--endpoints={}", server.endpoint()), "put", "/_tenure/x", "y"],
@@ -360,20 +380,22 @@ async fn clients_read_the_servers_own_keys_and_write_none() {
     }
     let deleted = client.kv.delete_range(delete("/", "0")).await.unwrap().into_inner();
     assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (3, 3));
+
     client.put("a", 0).await;
     let txn = TxnRequest {
         success: vec![op(Operation::RequestDeleteRange(delete("\0", "\0")))],
         ..Default::default()
     };
-    let answer = client.kv.txn(txn).await.unwrap().into_inner();
-    match answer.responses[0].response.as_ref().unwrap() {
+    let response = client.kv.txn(txn).await.unwrap().into_inner();
+    match response.responses[0].response.as_ref().unwrap() {
         Outcome::ResponseDeleteRange(deleted) => {
             assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (2, 2))
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(client.keys("\0", "\0").await, own);
+    assert_eq!(client.keys("\0", "\0").await, reserved_keys);
     assert_eq!(client.beat(vec![session.id]).await[0].ttl, 60);
+
     // Any client may revoke a lease, which also deletes its reserved keys.
     client.lease.lease_revoke(LeaseRevokeRequest { id: session.id }).await.unwrap();
     assert!(client.keys("\0", "\0").await.is_empty());

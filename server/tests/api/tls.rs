@@ -1,5 +1,5 @@
-//! TLS as operators use it: etcdctl at a port that requires certificates, authorities that are
-//! replaced, and a cluster whose members change to TLS one by one.
+//! TLS as operators use it: etcdctl with mTLS, CA rotation, and a cluster whose members migrate to
+//! TLS one by one.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -24,15 +24,15 @@ fn text(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-/// Lets a server require certificates of its clients. Returns its URL.
-fn use_tls(launch: &mut Launch, [cert, key, authorities]: [&Path; 3]) -> String {
+/// Makes a server require client certificates. Returns its URL.
+fn use_tls(launch: &mut Launch, [cert, key, ca_file]: [&Path; 3]) -> String {
     let url = launch.endpoint().replace("http:", "https:");
     for (flag, value) in [
         ("--listen-client-urls", url.clone()),
         ("--advertise-client-urls", url.clone()),
         ("--cert-file", text(cert)),
         ("--key-file", text(key)),
-        ("--trusted-ca-file", text(authorities)),
+        ("--trusted-ca-file", text(ca_file)),
     ] {
         launch.extra.extend([flag.to_owned(), value]);
     }
@@ -45,27 +45,29 @@ fn succeeds(program: &Path, arguments: &[&str]) -> bool {
 }
 
 #[test]
-fn etcdctl_needs_a_certificate_and_notices_new_authorities() {
+fn mtls_requires_client_certificate_and_reloads_ca() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
     let first = Authority::new(files.path(), "first");
     let second = Authority::new(files.path(), "second");
+
     // The files that the server reads, which are replaced later.
-    let [cert, key, authorities] = ["server.crt", "server.key", "ca.pem"].map(|name| files.path().join(name));
-    let install = |authority: &Authority| {
-        let pair = authority.pair("127.0.0.1", 1);
-        fs::copy(&authority.file, &authorities).unwrap();
+    let [cert, key, ca_file] = ["server.crt", "server.key", "ca.pem"].map(|name| files.path().join(name));
+    let install = |ca: &Authority| {
+        let pair = ca.pair("127.0.0.1", 1);
+        fs::copy(&ca.file, &ca_file).unwrap();
         fs::copy(pair.0, &cert).unwrap();
         fs::copy(pair.1, &key).unwrap();
     };
     install(&first);
+
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let url = use_tls(&mut launch, [&cert, &key, &authorities]);
+    let url = use_tls(&mut launch, [&cert, &key, &ca_file]);
     let server = Server::start_as(launch, home);
 
-    let put = |program: &Path, authority: &Authority, with_certificate| {
-        let (cert, key) = authority.pair("client", 2);
-        let cacert = text(&authority.file);
+    let start_put = |program: &Path, ca: &Authority, with_certificate| {
+        let (cert, key) = ca.pair("client", 2);
+        let cacert = text(&ca.file);
         let cert = text(&cert);
         let key = text(&key);
         let mut arguments = vec!["--endpoints", url.as_str(), "--dial-timeout=2s", "--cacert", &cacert];
@@ -73,24 +75,30 @@ fn etcdctl_needs_a_certificate_and_notices_new_authorities() {
             arguments.extend(["--cert", &cert, "--key", &key]);
         }
         arguments.extend(["put", "a", "b"]);
-        succeeds(program, &arguments)
+        Program::start(program, &arguments)
     };
+    let put = |program: &Path, ca: &Authority| start_put(program, ca, true).finish(BOUND).code() == 0;
+
     for etcd in [OLD, NEW] {
-        assert!(put(&etcd.etcdctl(), &first, true));
+        assert!(put(&etcd.etcdctl(), &first));
     }
-    assert!(!put(&NEW.etcdctl(), &first, false));
-    assert!(!put(&NEW.etcdctl(), &second, true));
+
+    // Both attempts wait for etcdctl's timeout, so they run in parallel.
+    let rejected = [start_put(&NEW.etcdctl(), &first, false), start_put(&NEW.etcdctl(), &second, true)];
+    for attempt in rejected {
+        assert_ne!(attempt.finish(BOUND).code(), 0);
+    }
     assert!(server.log().contains("rejected connection on client endpoint"), "{}", server.log());
 
     install(&second);
-    eventually("the new authority counts", BOUND, || put(&NEW.etcdctl(), &second, true).then_some(()));
-    assert!(!put(&NEW.etcdctl(), &first, true));
+    eventually("the new CA is trusted", BOUND, || put(&NEW.etcdctl(), &second).then_some(()));
+    assert!(!put(&NEW.etcdctl(), &first));
 }
 
 /// Unlike etcd's, the JSON gateway knows the certificate of its own connection, so clients that
 /// cannot log in, such as etcd3gw, work too.
 #[test]
-fn a_certificate_names_its_user() {
+fn certificate_common_name_selects_the_user() {
     for etcd in [OLD, NEW] {
         grants_by_common_name(&etcd.etcdctl());
     }
@@ -99,19 +107,20 @@ fn a_certificate_names_its_user() {
 fn grants_by_common_name(program: &Path) {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let authority = Authority::new(files.path(), "ca");
-    let (cert, key) = authority.pair("127.0.0.1", 1);
+    let ca = Authority::new(files.path(), "ca");
+    let (cert, key) = ca.pair("127.0.0.1", 1);
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let url = use_tls(&mut launch, [&cert, &key, &authority.file]);
+    let url = use_tls(&mut launch, [&cert, &key, &ca.file]);
     launch.extra.push("--client-cert-auth".to_owned());
     let server = Server::start_as(launch, home);
+
     let etcdctl = |user: &str, arguments: &[&str]| {
-        let (cert, key) = authority.pair(user, 2);
-        let cacert = text(&authority.file);
+        let (cert, key) = ca.pair(user, 2);
+        let cacert = text(&ca.file);
         let cert = text(&cert);
         let key = text(&key);
-        let all = ["--endpoints", &url, "--cacert", &cacert, "--cert", &cert, "--key", &key];
-        succeeds(program, &[&all[..], arguments].concat())
+        let tls_flags = ["--endpoints", &url, "--cacert", &cacert, "--cert", &cert, "--key", &key];
+        succeeds(program, &[&tls_flags[..], arguments].concat())
     };
     for setup in [
         "user add root --no-password",
@@ -124,41 +133,43 @@ fn grants_by_common_name(program: &Path) {
     ] {
         assert!(etcdctl("root", &setup.split(' ').collect::<Vec<_>>()), "{setup}");
     }
+
     assert!(etcdctl("root", &["put", "other", "1"]));
     assert!(etcdctl("app", &["put", "/app/a", "1"]));
     assert!(!etcdctl("app", &["put", "other", "1"]));
     assert!(!etcdctl("stranger", &["put", "/app/a", "1"]));
-    let range =
-        |key: &str| post(server.launch.client_port, &authority, "app", &format!(r#"{{"key":"{key}"}}"#));
+
+    let range = |key: &str| post(server.launch.client_port, &ca, "app", &format!(r#"{{"key":"{key}"}}"#));
     let granted = range("L2FwcC9h");
-    let refused = range("b3RoZXI=");
+    let denied = range("b3RoZXI=");
     assert!(granted.starts_with("HTTP/1.1 200 "), "{granted}");
-    assert!(refused.starts_with("HTTP/1.1 403 "), "{refused}");
+    assert!(denied.starts_with("HTTP/1.1 403 "), "{denied}");
 }
 
-/// Asks for a range over HTTPS, with the certificate of a user.
-fn post(port: u16, authority: &Authority, user: &str, body: &str) -> String {
+/// Requests a range over HTTPS, with the certificate of a user.
+fn post(port: u16, ca: &Authority, user: &str, body: &str) -> String {
     let request = Request { host: "127.0.0.1", ..Request::post("/v3/kv/range", body) }.to_string();
-    ask(port, authority, Some(authority.pair(user, 3)), &request)
+    ask(port, ca, Some(ca.pair(user, 3)), &request)
 }
 
 /// Sends an HTTP request over TLS and returns the response.
-fn ask(port: u16, authority: &Authority, pair: Option<(PathBuf, PathBuf)>, request: &str) -> String {
-    let mut stream = connect(port, authority, pair);
+fn ask(port: u16, ca: &Authority, pair: Option<(PathBuf, PathBuf)>, request: &str) -> String {
+    let mut stream = connect(port, ca, pair);
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = Vec::new();
-    // The server may close the connection without a farewell.
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8(answer).unwrap()
+
+    let mut response = Vec::new();
+    // The server may close the connection without `close_notify`.
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8(response).unwrap()
 }
 
 fn connect(
     port: u16,
-    authority: &Authority,
+    ca: &Authority,
     pair: Option<(PathBuf, PathBuf)>,
 ) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(&authority.file).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(&ca.file).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -171,6 +182,7 @@ fn connect(
         }
         None => config.with_no_client_auth(),
     };
+
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let connection = ClientConnection::new(Arc::new(config), name).unwrap();
     StreamOwned::new(connection, TcpStream::connect(("127.0.0.1", port)).unwrap())
@@ -178,20 +190,21 @@ fn connect(
 
 /// In etcd, a revoked certificate was accepted wherever HTTP had an address of its own.
 #[test]
-fn a_revoked_certificate_is_refused_at_every_address() {
+fn revoked_certificate_is_rejected_on_every_listener() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let authority = Authority::new(files.path(), "ca");
-    let (cert, key) = authority.pair("127.0.0.1", 1);
-    let good = authority.pair("127.0.0.1", 2);
-    let revoked = authority.pair("127.0.0.1", 3);
+    let ca = Authority::new(files.path(), "ca");
+    let (cert, key) = ca.pair("127.0.0.1", 1);
+    let valid = ca.pair("127.0.0.1", 2);
+    let revoked = ca.pair("127.0.0.1", 3);
+
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    use_tls(&mut launch, [&cert, &key, &authority.file]);
+    use_tls(&mut launch, [&cert, &key, &ca.file]);
     let http = free_port();
     let metrics = free_port();
     let url = |port: u16| format!("https://127.0.0.1:{port}");
     let peers = url(launch.peer_port);
-    let list = text(&authority.revoke(&[3]));
+    let crl = text(&ca.revoke(&[3]));
     for (flag, value) in [
         ("--listen-client-http-urls", url(http)),
         ("--listen-metrics-urls", url(metrics)),
@@ -200,34 +213,36 @@ fn a_revoked_certificate_is_refused_at_every_address() {
         ("--initial-cluster", format!("default={peers}")),
         ("--peer-cert-file", text(&cert)),
         ("--peer-key-file", text(&key)),
-        ("--peer-trusted-ca-file", text(&authority.file)),
-        ("--client-crl-file", list.clone()),
-        ("--peer-crl-file", list),
+        ("--peer-trusted-ca-file", text(&ca.file)),
+        ("--client-crl-file", crl.clone()),
+        ("--peer-crl-file", crl),
     ] {
         launch.extra.extend([flag.to_owned(), value]);
     }
     let server = Server::start_as(launch, home);
+
     for port in [server.launch.client_port, http, metrics, server.launch.peer_port] {
-        assert!(greets(port, &authority, good.clone()), "port {port}");
-        assert!(!greets(port, &authority, revoked.clone()), "port {port}");
+        assert!(greets(port, &ca, valid.clone()), "port {port}");
+        assert!(!greets(port, &ca, revoked.clone()), "port {port}");
     }
 }
 
 /// Returns whether a server begins to speak HTTP/2 with the owner of a certificate.
-fn greets(port: u16, authority: &Authority, pair: (PathBuf, PathBuf)) -> bool {
+fn greets(port: u16, ca: &Authority, pair: (PathBuf, PathBuf)) -> bool {
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    let hello = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..]].concat();
-    let mut stream = connect(port, authority, Some(pair));
-    stream.write_all(&hello).and_then(|()| stream.read(&mut [0; 9])).is_ok_and(|count| count > 0)
+    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..]].concat();
+    let mut stream = connect(port, ca, Some(pair));
+    stream.write_all(&preface).and_then(|()| stream.read(&mut [0; 9])).is_ok_and(|count| count > 0)
 }
 
 /// In etcd, calls through the gateway once had the name in the server's own certificate.
 #[test]
-fn the_servers_certificate_names_no_caller() {
+fn server_certificate_does_not_authenticate_gateway_calls() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let authority = Authority::new(files.path(), "ca");
-    let (cert, key) = authority.pair("127.0.0.1", 1);
+    let ca = Authority::new(files.path(), "ca");
+    let (cert, key) = ca.pair("127.0.0.1", 1);
+
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     let http = launch.endpoint();
     let https = free_port();
@@ -239,16 +254,18 @@ fn the_servers_certificate_names_no_caller() {
         launch.extra.extend([flag.to_owned(), value]);
     }
     let server = Server::start_as(launch, home);
+
     let endpoints = format!("--endpoints={}", server.endpoint());
     for setup in ["user add 127.0.0.1:x", "user add root:x", "user grant-role 127.0.0.1 root", "auth enable"]
     {
         let arguments: Vec<&str> = [endpoints.as_str()].into_iter().chain(setup.split(' ')).collect();
         assert!(succeeds(&NEW.etcdctl(), &arguments), "{setup}");
     }
+
     let body = r#"{"key":"YQ=="}"#;
     let request = Request { host: "127.0.0.1", ..Request::post("/v3/kv/range", body) }.to_string();
-    let answer = ask(https, &authority, None, &request);
-    assert!(answer.contains("user name is empty"), "{answer}");
+    let response = ask(https, &ca, None, &request);
+    assert!(response.contains("user name is empty"), "{response}");
 }
 
 /// Each member writes through the leader, so each has a connection in one direction at least.
@@ -262,12 +279,14 @@ async fn all_write(cluster: &Cluster) {
 
 /// The steps of `docs/tls.md`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_cluster_changes_to_tls_member_by_member() {
+async fn cluster_migrates_to_peer_tls_without_downtime() {
     let files = tempfile::tempdir().unwrap();
-    let authority = Authority::new(files.path(), "ca");
-    let (cert, key) = authority.pair("127.0.0.1", 1);
+    let ca = Authority::new(files.path(), "ca");
+    let (cert, key) = ca.pair("127.0.0.1", 1);
     let mut cluster = Cluster::start(3);
     all_write(&cluster).await;
+
+    // Listen for peers with and without TLS.
     for member in 0..3 {
         let server = &mut cluster.members[member];
         server.stop();
@@ -277,7 +296,7 @@ async fn a_running_cluster_changes_to_tls_member_by_member() {
             ("--listen-peer-urls", both),
             ("--peer-cert-file", text(&cert)),
             ("--peer-key-file", text(&key)),
-            ("--peer-trusted-ca-file", text(&authority.file)),
+            ("--peer-trusted-ca-file", text(&ca.file)),
         ] {
             server.launch.extra.extend([flag.to_owned(), value]);
         }
@@ -285,6 +304,8 @@ async fn a_running_cluster_changes_to_tls_member_by_member() {
         cluster.caught_up(member).await;
         all_write(&cluster).await;
     }
+
+    // Advertise the TLS addresses.
     let mut client = ClusterClient::connect(cluster.members[0].endpoint()).await.unwrap();
     let members = client.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
     for member in members {
@@ -293,6 +314,8 @@ async fn a_running_cluster_changes_to_tls_member_by_member() {
         client.member_update(update).await.unwrap();
         all_write(&cluster).await;
     }
+
+    // Stop listening without TLS.
     for member in 0..3 {
         let server = &mut cluster.members[member];
         server.stop();

@@ -1,6 +1,5 @@
-//! Tests users, roles and permissions on real servers: who may call what, and what changes for
-//! calls and streams that are under way. `server/tests/gateway/users.rs` compares the answers with
-//! etcd's.
+//! Tests RBAC on real servers: the permissions that each method needs, and the effect of changes on
+//! open calls and streams. `server/tests/gateway/users.rs` compares the responses with etcd's.
 
 mod callers;
 mod holes;
@@ -54,20 +53,21 @@ fn methods() -> Vec<String> {
 }
 
 /// Calls a method with an empty message. Returns true if it answers with a message in time.
-async fn answers(user: &User, method: &str, patience: Duration) -> bool {
+async fn answers(user: &User, method: &str, timeout: Duration) -> bool {
     let mut client = Grpc::new(user.channel.clone());
     client.ready().await.unwrap();
     let path: PathAndQuery = method.parse().unwrap();
+
     let call = async {
         let codec = ProstCodec::<(), ()>::default();
-        let mut answer = client.server_streaming(user.says(()), path, codec).await?.into_inner();
-        Ok::<_, Status>(answer.message().await?.is_some())
+        let mut response = client.server_streaming(user.says(()), path, codec).await?.into_inner();
+        Ok::<_, Status>(response.message().await?.is_some())
     };
-    matches!(tokio::time::timeout(patience, call).await, Ok(Ok(true)))
+    matches!(tokio::time::timeout(timeout, call).await, Ok(Ok(true)))
 }
 
-/// Methods that answer an empty message of anybody: the public ones, and a transaction that touches
-/// no key.
+/// Methods that accept an empty message without authentication: the public ones, and a transaction
+/// that touches no key.
 const FOR_ALL: &[&str] = &["Auth/AuthStatus", "Health/Check", "Health/List", "Health/Watch", "KV/Txn"];
 /// Methods that answer an empty message of a user without any role.
 const FOR_USERS: &[&str] = &[
@@ -85,47 +85,46 @@ const FOR_USERS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn no_method_answers_a_caller_who_may_not_call_it() {
+async fn grpc_methods_reject_unauthorized_callers() {
     let server = started(&[]);
-    let early = User::nobody(&server).await;
-    early.put("secret").await.unwrap();
-    let mut leases = LeaseClient::new(early.channel.clone());
+    let anonymous = User::nobody(&server).await;
+    anonymous.put("secret").await.unwrap();
+    let mut leases = LeaseClient::new(anonymous.channel.clone());
     leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     let put = PutRequest { key: "secret".into(), lease: 7, ..PutRequest::default() };
-    KvClient::new(early.channel.clone()).put(put).await.unwrap();
+    KvClient::new(anonymous.channel.clone()).put(put).await.unwrap();
     set_up(&server).await;
+
     let methods = methods();
     assert!(methods.len() > 80, "{methods:?}");
     let limited = User::login(&server, "nobody").await;
-    let mut public: BTreeSet<&str> = FOR_ALL.iter().copied().collect();
-    for (user, name) in
-        [(&early, "nobody"), (&limited, "a user"), (&early.with_token("wrong.1"), "a wrong token")]
-    {
-        match name {
-            "a user" => public.extend(FOR_USERS),
-            "a wrong token" => {
-                public = FOR_ALL.iter().copied().filter(|method| method.starts_with("Health")).collect()
-            }
-            _ => {}
-        }
-        let mut answering = BTreeSet::new();
+    let public: BTreeSet<&str> = FOR_ALL.iter().copied().collect();
+    let authenticated = FOR_ALL.iter().chain(FOR_USERS).copied().collect();
+    let health = FOR_ALL.iter().copied().filter(|method| method.starts_with("Health")).collect();
+
+    for (user, caller, allowed) in [
+        (&anonymous, "anonymous", public),
+        (&limited, "user without roles", authenticated),
+        (&anonymous.with_token("wrong.1"), "invalid token", health),
+    ] {
+        let mut responding = BTreeSet::new();
         for method in &methods {
             let name = method.rsplit_once('.').map_or(method.as_str(), |(_, name)| name);
-            let patience = if public.contains(name) { BOUND } else { SILENCE };
-            if answers(user, method, patience).await {
-                answering.insert(name);
+            let timeout = if allowed.contains(name) { BOUND } else { SILENCE };
+            if answers(user, method, timeout).await {
+                responding.insert(name);
             }
         }
-        assert_eq!(answering, public, "of {name}");
+        assert_eq!(responding, allowed, "{caller}");
     }
 }
 
 /// A watch stream whose requests can be sent one by one.
 async fn watching(user: &User) -> (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>) {
-    let (send, requests) = mpsc::channel(4);
+    let (sender, requests) = mpsc::channel(4);
     let mut client = WatchClient::new(user.channel.clone());
     let stream = client.watch(user.says(ReceiverStream::new(requests))).await.unwrap();
-    (send, stream.into_inner())
+    (sender, stream.into_inner())
 }
 
 fn watch(key: &str) -> WatchRequest {
@@ -137,15 +136,16 @@ async fn next(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
     tokio::time::timeout(BOUND, stream.message()).await.unwrap().unwrap().unwrap()
 }
 
-/// etcd lets open watches go on in each of these cases.
+/// etcd keeps watches open in each of these cases.
 #[tokio::test]
-async fn a_watch_ends_before_the_first_event_that_its_user_may_not_see() {
+async fn watch_is_cancelled_before_first_unauthorized_event() {
     let server = started(&[]);
-    let (early_requests, mut early) = watching(&User::nobody(&server).await).await;
-    early_requests.send(watch("/app/a")).await.unwrap();
-    assert!(next(&mut early).await.created);
+    let (anonymous_requests, mut anonymous) = watching(&User::nobody(&server).await).await;
+    anonymous_requests.send(watch("/app/a")).await.unwrap();
+    assert!(next(&mut anonymous).await.created);
+
     set_up(&server).await;
-    let ended = next(&mut early).await;
+    let ended = next(&mut anonymous).await;
     let reason = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty";
     assert_eq!((ended.canceled, &*ended.cancel_reason), (true, reason), "it has no user");
 
@@ -156,6 +156,7 @@ async fn a_watch_ends_before_the_first_event_that_its_user_may_not_see() {
     assert!(next(&mut stream).await.created);
     root.put("/app/a").await.unwrap();
     assert_eq!(next(&mut stream).await.events.len(), 1);
+
     root.change(Change::Forbid("app", "/app/", "/app0")).await;
     root.put("/app/a").await.unwrap();
     let ended = next(&mut stream).await;
@@ -164,7 +165,8 @@ async fn a_watch_ends_before_the_first_event_that_its_user_may_not_see() {
 
     root.change(Change::Allow("app", "/app/", "/app0")).await;
     requests.send(watch("/app/a")).await.unwrap();
-    assert!(next(&mut stream).await.created, "the stream itself goes on");
+    assert!(next(&mut stream).await.created, "the stream stays open");
+
     root.change(Change::Password("app", "new")).await;
     let ended = next(&mut stream).await;
     assert!(ended.canceled && ended.cancel_reason.ends_with("invalid auth token"), "{ended:?}");
@@ -172,7 +174,7 @@ async fn a_watch_ends_before_the_first_event_that_its_user_may_not_see() {
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_as_long_as_its_keys_may_be_written() {
+async fn lease_renewal_requires_write_permission_on_its_keys() {
     let server = started(&[]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
@@ -181,21 +183,23 @@ async fn a_lease_is_renewed_as_long_as_its_keys_may_be_written() {
     leases.lease_grant(app.says(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
     let put = PutRequest { key: "/app/a".into(), lease: 7, ..PutRequest::default() };
     KvClient::new(app.channel.clone()).put(app.says(put)).await.unwrap();
+
     let renewal = LeaseKeepAliveRequest { id: 7 };
-    let (send, requests) = mpsc::channel(4);
+    let (sender, requests) = mpsc::channel(4);
     let requests = app.says(ReceiverStream::new(requests));
     let mut renewals = leases.lease_keep_alive(requests).await.unwrap().into_inner();
-    send.send(renewal).await.unwrap();
+    sender.send(renewal).await.unwrap();
     assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 600);
+
     root.change(Change::Forbid("app", "/app/", "/app0")).await;
-    send.send(renewal).await.unwrap();
+    sender.send(renewal).await.unwrap();
     assert_eq!(renewals.message().await.unwrap_err().code(), Code::PermissionDenied);
-    let foreign = leases.lease_keep_alive(app.says(stream::iter([renewal]))).await.unwrap();
-    assert_eq!(foreign.into_inner().message().await.unwrap_err().code(), Code::PermissionDenied);
+    let new_stream = leases.lease_keep_alive(app.says(stream::iter([renewal]))).await.unwrap();
+    assert_eq!(new_stream.into_inner().message().await.unwrap_err().code(), Code::PermissionDenied);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_good_on_every_member_and_through_restarts() {
+async fn token_is_valid_on_every_member_and_across_restarts() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4"]);
     set_up(&cluster.members[0]).await;
     let root = User::login(&cluster.members[0], "root").await;
@@ -203,6 +207,7 @@ async fn a_token_is_good_on_every_member_and_through_restarts() {
     for member in 0..3 {
         app.at(&cluster.members[member]).await.put("/app/a").await.unwrap();
     }
+
     for member in 0..3 {
         cluster.members[member].stop();
         let other = root.at(&cluster.members[(member + 1) % 3]).await;
@@ -214,32 +219,35 @@ async fn a_token_is_good_on_every_member_and_through_restarts() {
         app.at(&cluster.members[member]).await.put("/app/a").await.unwrap();
         root.at(&cluster.members[member]).await.put("other").await.unwrap();
     }
+
     root.at(&cluster.members[1]).await.change(Change::Password("app", "new")).await;
     for server in &cluster.members {
-        // The write is judged when it is applied, so no member accepts it.
+        // The write is authorized when it is applied, so no member accepts it.
         assert_eq!(app.at(server).await.put("/app/a").await.unwrap_err().code(), Code::Unauthenticated);
     }
 }
 
 /// Returns whether a file below the directory contains the text.
 fn holds(dir: &Path, text: &str) -> bool {
-    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    entries.into_iter().any(|path| match path.is_dir() {
-        true => holds(&path, text),
-        false => std::fs::read(&path)
-            .unwrap_or_default()
-            .windows(text.len())
-            .any(|window| window == text.as_bytes()),
+    std::fs::read_dir(dir).unwrap().any(|entry| {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            return holds(&path, text);
+        }
+
+        let content = std::fs::read(&path).unwrap_or_default();
+        content.windows(text.len()).any(|window| window == text.as_bytes())
     })
 }
 
 #[tokio::test]
-async fn passwords_and_tokens_are_written_nowhere() {
+async fn passwords_and_tokens_are_never_stored_or_logged() {
     const PASSWORD: &str = "correct-horse-battery-staple";
     let mut server = started(&["--log-level=debug"]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
     root.change(Change::Password("app", PASSWORD)).await;
+
     let mut auth = AuthClient::new(root.channel.clone());
     let login = |password: &str| AuthenticateRequest { name: "app".into(), password: password.into() };
     let token = auth.authenticate(login(PASSWORD)).await.unwrap().into_inner().token;
@@ -247,14 +255,16 @@ async fn passwords_and_tokens_are_written_nowhere() {
     assert_eq!(auth.authenticate(login(&wrong)).await.unwrap_err().code(), Code::InvalidArgument);
     root.with_token(&token).put("/app/a").await.unwrap();
     assert!(root.with_token(&format!("{token}x")).put("/app/a").await.is_err());
+
     let mut maintenance = MaintenanceClient::new(root.channel.clone());
     let mut backup = maintenance.snapshot(root.says(SnapshotRequest {})).await.unwrap().into_inner();
     let mut bytes = Vec::new();
-    while let Some(piece) = backup.message().await.unwrap() {
-        bytes.extend_from_slice(&piece.blob);
+    while let Some(chunk) = backup.message().await.unwrap() {
+        bytes.extend_from_slice(&chunk.blob);
     }
     let metrics = tenure_harness::get(server.launch.client_port, "/metrics");
     server.stop();
+
     let user_record = b"uapp";
     assert!(bytes.windows(user_record.len()).any(|window| window == user_record), "the backup has the users");
     for secret in [PASSWORD, &*token] {
@@ -269,18 +279,20 @@ async fn passwords_and_tokens_are_written_nowhere() {
 }
 
 #[tokio::test]
-async fn locks_and_sessions_have_users_too() {
+async fn locks_and_sessions_enforce_permissions() {
     let server = started(&[]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
+
     let open = |user: &User| {
         let request = user.says(OpenSessionRequest { ttl: 600, ..OpenSessionRequest::default() });
         let mut sessions = SessionsClient::new(user.channel.clone());
         async move { sessions.open(request).await.unwrap().into_inner().session.unwrap().id }
     };
-    let of_root = open(&root).await;
-    let of_app = open(&app).await;
+    let root_session = open(&root).await;
+    let app_session = open(&app).await;
+
     let acquire = |user: &User, session_id: i64| {
         let lock = LockSpec { name: "jobs/nightly".into(), ..LockSpec::default() };
         let request = AcquireLockRequest {
@@ -294,56 +306,67 @@ async fn locks_and_sessions_have_users_too() {
         let mut locks = LocksClient::new(user.channel.clone());
         async move { locks.acquire(request).await.map(tonic::Response::into_inner) }
     };
-    assert_eq!(acquire(&app, of_app).await.unwrap_err().code(), Code::PermissionDenied);
+
+    assert_eq!(acquire(&app, app_session).await.unwrap_err().code(), Code::PermissionDenied);
     root.change(Change::Allow("app", "/_tenure/lock/jobs%2F", "/_tenure/lock/jobs%2G")).await;
-    assert_eq!(acquire(&app, of_root).await.unwrap_err().code(), Code::PermissionDenied, "not its session");
-    let granted = acquire(&root, of_root).await.unwrap();
+    assert_eq!(
+        acquire(&app, root_session).await.unwrap_err().code(),
+        Code::PermissionDenied,
+        "not its session"
+    );
+    let granted = acquire(&root, root_session).await.unwrap();
     assert_eq!(granted.outcome(), acquire_lock_response::Outcome::Granted);
     let token = granted.grants[0].token;
 
     // Knowing another user's token is not enough to end its grant or its session.
     let mut locks = LocksClient::new(app.channel.clone());
     let release = ReleaseLockRequest { name: "jobs/nightly".into(), token, ..ReleaseLockRequest::default() };
-    let refused = locks.release(app.says(release.clone())).await.unwrap_err();
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    let broke = BreakLockRequest { name: "jobs/nightly".into(), token, ..BreakLockRequest::default() };
-    assert_eq!(locks.r#break(app.says(broke)).await.unwrap_err().code(), Code::PermissionDenied);
+    let error = locks.release(app.says(release.clone())).await.unwrap_err();
+    assert_eq!(error.code(), Code::PermissionDenied);
+    let break_request =
+        BreakLockRequest { name: "jobs/nightly".into(), token, ..BreakLockRequest::default() };
+    assert_eq!(locks.r#break(app.says(break_request)).await.unwrap_err().code(), Code::PermissionDenied);
     let mut sessions = SessionsClient::new(app.channel.clone());
     let close = |session| app.says(CloseSessionRequest { session });
-    assert_eq!(sessions.close(close(of_root)).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(sessions.close(close(root_session)).await.unwrap_err().code(), Code::PermissionDenied);
 
     let released = locks.release(root.says(release)).await.unwrap().into_inner();
     assert_eq!(released.outcome(), release_lock_response::Outcome::Released);
-    let granted = acquire(&app, of_app).await.unwrap();
+    let granted = acquire(&app, app_session).await.unwrap();
     assert_eq!(granted.outcome(), acquire_lock_response::Outcome::Granted);
-    assert!(sessions.close(close(of_app)).await.unwrap().into_inner().closed);
+    assert!(sessions.close(close(app_session)).await.unwrap().into_inner().closed);
 }
 
 #[tokio::test]
-async fn a_lost_password_of_root_is_replaced() {
+async fn recover_root_replaces_the_root_password() {
     let mut server = started(&[]);
     set_up(&server).await;
-    let before = User::login(&server, "root").await;
+    let old_root = User::login(&server, "root").await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "a new one\r\n").unwrap();
+
     server.stop();
     server.launch.extra.push(format!("--recover-root={}", file.path().display()));
     server.restart();
+
     assert!(!file.path().exists(), "the password is not left behind");
-    assert_eq!(before.at(&server).await.put("a").await.unwrap_err().code(), Code::Unauthenticated);
+    assert_eq!(old_root.at(&server).await.put("a").await.unwrap_err().code(), Code::Unauthenticated);
     let login = AuthenticateRequest { name: "root".into(), password: "a new one".into() };
-    let nobody = User::nobody(&server).await;
-    let token = AuthClient::new(nobody.channel.clone()).authenticate(login).await.unwrap().into_inner().token;
-    nobody.with_token(&token).put("a").await.unwrap();
+    let anonymous = User::nobody(&server).await;
+    let token =
+        AuthClient::new(anonymous.channel.clone()).authenticate(login).await.unwrap().into_inner().token;
+    anonymous.with_token(&token).put("a").await.unwrap();
+
     server.stop();
     // Without the file, the flag does nothing.
     server.restart();
 }
 
 #[tokio::test]
-async fn a_cluster_with_data_does_not_begin_to_ask_for_logins() {
+async fn initial_auth_is_ignored_by_existing_cluster() {
     let mut server = started(&[]);
     User::nobody(&server).await.put("a").await.unwrap();
+
     server.stop();
     server.launch.extra.push("--initial-auth=root-certificate".to_owned());
     server.restart();
@@ -351,11 +374,12 @@ async fn a_cluster_with_data_does_not_begin_to_ask_for_logins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_notices_changes_of_other_users() {
+async fn changes_to_other_users_do_not_fail_requests() {
     let server = started(&[]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
+
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let worker = |number: usize| {
         let app = app.clone();
@@ -370,6 +394,7 @@ async fn nobody_notices_changes_of_other_users() {
         })
     };
     let workers: Vec<_> = (0..8).map(worker).collect();
+
     for name in ["a", "b", "c", "d", "e"] {
         root.change(Change::Role(name)).await;
         root.change(Change::Allow(name, "/app/", "/app0")).await;
@@ -378,6 +403,7 @@ async fn nobody_notices_changes_of_other_users() {
         root.change(Change::Password(name, "another one")).await;
         root.change(Change::Forbid(name, "/app/", "/app0")).await;
     }
+
     stop.send_replace(true);
     for worker in workers {
         worker.await.unwrap().unwrap();
@@ -386,10 +412,10 @@ async fn nobody_notices_changes_of_other_users() {
 
 /// Returns the paths of all methods that have one over HTTP.
 fn paths() -> Vec<String> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto");
     let mut paths = Vec::new();
     for part in ["etcd", "tenure/v1"] {
-        for file in std::fs::read_dir(folder.join(part)).unwrap() {
+        for file in std::fs::read_dir(dir.join(part)).unwrap() {
             let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
             let found = text.split("post: \"").skip(1).filter_map(|rest| rest.split('"').next());
             paths.extend(found.map(str::to_owned));
@@ -398,45 +424,48 @@ fn paths() -> Vec<String> {
     paths
 }
 
-/// Sends an empty message over HTTP. Returns the status and what comes in time.
-fn post(port: u16, path: &str, token: Option<&str>) -> String {
-    send(port, "POST", path, token)
-}
-
-fn send(port: u16, method: &str, path: &str, token: Option<&str>) -> String {
+/// Sends an empty message over HTTP. Returns the part of the response that arrives before the
+/// connection is idle for `timeout`.
+fn send(port: u16, method: &str, path: &str, token: Option<&str>, timeout: Duration) -> String {
     let headers = &token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
     let request = tenure_harness::http::Request { method, path, host: "127.0.0.1", headers, body: "{}" };
 
     // Streams do not end by themselves.
-    let response = request.send_until(port, SILENCE, |_| false);
+    let response = request.send_until(port, timeout, |_| false);
     response.map(|response| format!("{}\r\n\r\n{}", response.head, response.body)).unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_path_answers_a_caller_who_may_not_use_it() {
+async fn http_routes_reject_unauthorized_callers() {
     let server = started(&[]);
     User::nobody(&server).await.put("secret").await.unwrap();
     set_up(&server).await;
     let limited = User::login(&server, "nobody").await.token.unwrap();
     let root = User::login(&server, "root").await.token.unwrap();
     let port = server.launch.client_port;
-    let is_answer = |answer: &str| answer.starts_with("HTTP/1.1 200") && answer.contains("revision");
+
+    let is_success = |response: &str| response.starts_with("HTTP/1.1 200") && response.contains("revision");
     let paths = paths();
-    assert!(is_answer(&post(port, "/v3/auth/user/list", Some(root.to_str().unwrap()))));
+    assert!(is_success(&send(port, "POST", "/v3/auth/user/list", Some(root.to_str().unwrap()), BOUND)));
     assert!(paths.len() > 80, "{paths:?}");
+
     for token in [None, Some("wrong.1"), Some(limited.to_str().unwrap())] {
         for (method, status) in [("GET", "200"), ("PUT", "204"), ("DELETE", "204")] {
-            let answer = send(port, method, "/v1/keys/secret", token);
-            assert!(!answer.starts_with(&format!("HTTP/1.1 {status}")), "{method} of {token:?}: {answer}");
+            let response = send(port, method, "/v1/keys/secret", token, BOUND);
+            assert!(
+                !response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{method} of {token:?}: {response}"
+            );
         }
+
         for path in &paths {
-            let answer = post(port, path, token);
-            assert!(!answer.contains("c2VjcmV0"), "{path} tells {token:?} of a key: {answer}");
+            let response = send(port, "POST", path, token, SILENCE);
+            assert!(!response.contains("c2VjcmV0"), "{path} leaks a key to {token:?}: {response}");
             let public = ["/v3/auth/status", "/v3/kv/txn"].contains(&path.as_str());
             let is_user = token.is_some_and(|token| token != "wrong.1");
             assert!(
-                !is_answer(&answer) || is_user || (public && token.is_none()),
-                "{path} answers {token:?}: {answer}"
+                !is_success(&response) || is_user || (public && token.is_none()),
+                "{path} answers {token:?}: {response}"
             );
         }
     }

@@ -32,17 +32,18 @@ async fn alarms(cluster: &Cluster, member: usize) -> Vec<AlarmMember> {
 fn plant(cluster: &Cluster, member: usize, revision: i64) {
     let dir = cluster.members[member].launch.data_dir.join("state");
     let store = Store::open(&dir, StoreOptions::default()).unwrap();
-    let at = Place { main: revision, sub: 0, tombstone: false };
-    let bytes = store.record(at).unwrap().expect("it holds the record").to_vec();
-    let planted = String::from_utf8_lossy(&bytes).replace("right", "wrong").into_bytes();
-    assert!(planted != bytes && planted.len() == bytes.len());
+    let position = Place { main: revision, sub: 0, tombstone: false };
+    let bytes = store.record(position).unwrap().expect("it holds the record").to_vec();
+    let corrupted = String::from_utf8_lossy(&bytes).replace("right", "wrong").into_bytes();
+    assert!(corrupted != bytes && corrupted.len() == bytes.len());
+
     let applied = store.applied().unwrap();
-    store.write(vec![Write::Record { at, bytes: planted.into() }], applied).unwrap();
+    store.write(vec![Write::Record { at: position, bytes: corrupted.into() }], applied).unwrap();
     store.sync().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_record_that_differs_on_one_member_raises_the_alarm_and_names_it() {
+async fn corrupted_record_raises_alarm_for_its_member() {
     // Five members, so that a majority remains when one is stopped.
     let mut cluster = Cluster::start_with(5, &["--corrupt-check-time", "1s"]);
     let leader = cluster.leader().await;
@@ -52,30 +53,36 @@ async fn a_record_that_differs_on_one_member_raises_the_alarm_and_names_it() {
     for number in 0..100 {
         revision = put(&mut client, format!("key {number}"), format!("right {number}")).await;
     }
+
     cluster.caught_up(follower).await;
     let member = cluster.status(follower).await.unwrap().header.unwrap().member_id;
     cluster.members[follower].stop();
     plant(&cluster, follower, revision - 50);
     cluster.members[follower].restart();
+
     // Members do not compare history again once they have agreed on it, but a new leader does. This
     // must also work if the changed member is elected.
     cluster.members[leader].stop();
-    let next = cluster.leader_other_than(Some(leader)).await;
+    let new_leader = cluster.leader_other_than(Some(leader)).await;
 
-    let named = vec![AlarmMember { member_id: member, alarm: AlarmType::Corrupt as i32 }];
+    let expected = vec![AlarmMember { member_id: member, alarm: AlarmType::Corrupt as i32 }];
     let raised = async {
-        while alarms(&cluster, next).await != named {
+        while alarms(&cluster, new_leader).await != expected {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(BOUND, raised).await.expect("the alarm comes");
+    tokio::time::timeout(BOUND, raised).await.expect("the alarm was not raised");
     let logs: String = cluster.members.iter().map(|server| server.log()).collect();
-    assert!(logs.contains("history differs between members (most members agree against it)"), "{logs}");
-    let mut client = kv(&cluster, next).await;
-    let refused = client.put(PutRequest { key: "k".into(), ..PutRequest::default() }).await;
     assert!(
-        refused.unwrap_err().message().contains("corrupt cluster"),
-        "the cluster stands still until it is seen to"
+        logs.contains("history differs between members (this member differs from the majority)"),
+        "{logs}"
+    );
+
+    let mut client = kv(&cluster, new_leader).await;
+    let result = client.put(PutRequest { key: "k".into(), ..PutRequest::default() }).await;
+    assert!(
+        result.unwrap_err().message().contains("corrupt cluster"),
+        "writes are rejected while the alarm is raised"
     );
 }
 
@@ -88,6 +95,7 @@ async fn load_and_compaction_raise_no_alarm() {
     for member in 0..3 {
         clients.push(kv(&cluster, member).await);
     }
+
     for round in 0..30 {
         let writes = clients.iter().cloned().enumerate().map(|(member, mut client)| async move {
             let mut revision = 0;
@@ -101,13 +109,15 @@ async fn load_and_compaction_raise_no_alarm() {
             client.delete_range(delete).await.unwrap();
             revision
         });
-        let reached = futures::future::join_all(writes).await.into_iter().max().unwrap();
+        let latest = futures::future::join_all(writes).await.into_iter().max().unwrap();
+
         // Alternates between the latest revision and one far behind it.
-        let revision = if round % 2 == 0 { reached } else { reached - 30 };
+        let revision = if round % 2 == 0 { latest } else { latest - 30 };
         let compaction = CompactionRequest { revision, physical: false };
         let outcome = clients[round % 3].compact(compaction).await;
         assert!(outcome.is_ok() || round % 2 == 1, "{outcome:?}");
     }
+
     let last = put(&mut clients[0], "last".into(), "one".into()).await;
     let agreed = format!("\"revision\":{last},\"members\":2");
     eventually("all agree at the end", BOUND, || {

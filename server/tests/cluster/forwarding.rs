@@ -60,24 +60,25 @@ impl Client {
 
     async fn keep_alive(&mut self, id: i64) -> Result<i64, Status> {
         let request = tokio_stream::once(LeaseKeepAliveRequest { id });
-        let mut answers = self.lease.lease_keep_alive(request).await?.into_inner();
-        Ok(answers.message().await?.unwrap().ttl)
+        let mut responses = self.lease.lease_keep_alive(request).await?.into_inner();
+        Ok(responses.message().await?.unwrap().ttl)
     }
 
     async fn time_to_live(&mut self, id: i64) -> LeaseTimeToLiveResponse {
         self.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner()
     }
 
-    /// Watches all keys. `led` requests that the watch ends if there is no leader.
-    async fn watch(&mut self, led: bool) -> Result<Streaming<WatchResponse>, Status> {
+    /// Watches all keys. `require_leader` requests that the watch ends if there is no leader.
+    async fn watch(&mut self, require_leader: bool) -> Result<Streaming<WatchResponse>, Status> {
         let create =
             WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..WatchCreateRequest::default() };
         let request =
             WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
         let mut requests = Request::new(tokio_stream::once(request).chain(tokio_stream::pending()));
-        if led {
+        if require_leader {
             requests.metadata_mut().insert("hasleader", "true".parse().unwrap());
         }
+
         let mut stream = self.watch.watch(requests).await?.into_inner();
         assert!(stream.message().await?.unwrap().created);
         Ok(stream)
@@ -93,13 +94,14 @@ async fn clients(cluster: &Cluster) -> Vec<Client> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_member_answers_like_the_leader() {
+async fn followers_serve_requests_like_the_leader() {
     let cluster = Cluster::start(3);
     let mut clients = clients(&cluster).await;
     let mut watches = Vec::new();
     for client in &mut clients {
         watches.push(client.watch(true).await.unwrap());
     }
+
     let mut revision = 1;
     for round in 0..30 {
         let writer = round % 3;
@@ -108,24 +110,28 @@ async fn each_member_answers_like_the_leader() {
         let written = clients[writer].put(&key, 0).await.unwrap();
         assert_eq!(written, revision + 1);
         revision = written;
-        let (found, at) = clients[reader].get(&key, false).await.unwrap();
+
+        let (found, read_revision) = clients[reader].get(&key, false).await.unwrap();
         assert_eq!(found.map(|kv| kv.mod_revision), Some(revision), "read on {reader}, written on {writer}");
-        assert_eq!(at, revision);
+        assert_eq!(read_revision, revision);
     }
+
     for watch in &mut watches {
-        let mut seen = Vec::new();
-        while seen.len() < 30 {
+        let mut revisions = Vec::new();
+        while revisions.len() < 30 {
             let events = watch.message().await.unwrap().unwrap().events;
-            seen.extend(events.into_iter().map(|event| event.kv.unwrap().mod_revision));
+            revisions.extend(events.into_iter().map(|event| event.kv.unwrap().mod_revision));
         }
-        assert_eq!(seen, (2..=revision).collect::<Vec<_>>());
+        assert_eq!(revisions, (2..=revision).collect::<Vec<_>>());
     }
+
     for client in &mut clients {
-        let refused = client.put("key", 4_711).await.unwrap_err();
+        let error = client.put("key", 4_711).await.unwrap_err();
         assert_eq!(
-            (refused.code(), refused.message()),
+            (error.code(), error.message()),
             (Code::NotFound, "etcdserver: requested lease not found")
         );
+
         let txn = TxnRequest {
             compare: vec![Compare {
                 key: "key29".into(),
@@ -145,7 +151,7 @@ async fn each_member_answers_like_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_the_same_to_whichever_member_is_asked() {
+async fn lease_is_consistent_across_members() {
     let cluster = Cluster::start(3);
     let mut clients = clients(&cluster).await;
     for round in 0..3 {
@@ -153,13 +159,15 @@ async fn a_lease_is_the_same_to_whichever_member_is_asked() {
         let id = clients[a].grant().await;
         assert_eq!(clients[b].keep_alive(id).await.unwrap(), TTL_S);
         clients[c].put("leased", id).await.unwrap();
+
         for client in &mut clients {
-            let left = client.time_to_live(id).await;
-            assert_eq!((left.granted_ttl, left.keys.len()), (TTL_S, 1));
-            assert!((0..=TTL_S).contains(&left.ttl));
+            let info = client.time_to_live(id).await;
+            assert_eq!((info.granted_ttl, info.keys.len()), (TTL_S, 1));
+            assert!((0..=TTL_S).contains(&info.ttl));
             let listed = client.lease.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
             assert_eq!(listed.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [id]);
         }
+
         clients[b].lease.lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
         assert_eq!(clients[a].get("leased", false).await.unwrap().0, None);
         for client in &mut clients {
@@ -177,31 +185,32 @@ struct Told {
     longest: Duration,
 }
 
-async fn write(mut client: Client, name: String, enough: Arc<AtomicBool>, count: Arc<AtomicU64>) -> Told {
-    let mut told = Told::default();
+async fn write(mut client: Client, name: String, stop: Arc<AtomicBool>, count: Arc<AtomicU64>) -> Told {
+    let mut stats = Told::default();
     for number in 0.. {
-        if enough.load(Ordering::SeqCst) {
+        if stop.load(Ordering::SeqCst) {
             break;
         }
+
         let key = format!("{name}/{number:06}");
-        let asked = Instant::now();
+        let started = Instant::now();
         match client.put(&key, 0).await {
             Ok(_) => {
-                told.acknowledged.push(key);
+                stats.acknowledged.push(key);
                 count.fetch_add(1, Ordering::SeqCst);
             }
             Err(status) => {
                 assert_eq!(status.code(), Code::Unavailable, "{status}");
-                told.failed += 1;
+                stats.failed += 1;
             }
         }
-        told.longest = told.longest.max(asked.elapsed());
+        stats.longest = stats.longest.max(started.elapsed());
     }
-    told
+    stats
 }
 
-async fn renew(mut client: Client, id: i64, enough: Arc<AtomicBool>) {
-    while !enough.load(Ordering::SeqCst) {
+async fn renew(mut client: Client, id: i64, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::SeqCst) {
         assert_eq!(client.keep_alive(id).await.unwrap(), TTL_S, "the lease was renewed all along");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -213,47 +222,50 @@ async fn reaches(count: &AtomicU64, goal: u64) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(BOUND, reached).await.expect("writes go on");
+    tokio::time::timeout(BOUND, reached).await.expect("writes have stalled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leaders_death_under_load_costs_no_acknowledged_write_and_no_lease() {
+async fn leader_failure_under_load_loses_no_write_or_lease() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let survivors: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
-    let enough = Arc::new(AtomicBool::new(false));
+
+    let stop = Arc::new(AtomicBool::new(false));
     let count = Arc::new(AtomicU64::new(0));
     let mut writers = Vec::new();
     let mut renewals = Vec::new();
     for &member in &survivors {
         let mut client = Client::connect(&cluster, member).await;
         let id = client.grant().await;
-        renewals.push(tokio::spawn(renew(client.clone(), id, enough.clone())));
+        renewals.push(tokio::spawn(renew(client.clone(), id, stop.clone())));
         for writer in 0..8 {
             let name = format!("{member}/{writer}");
-            writers.push(tokio::spawn(write(client.clone(), name, enough.clone(), count.clone())));
+            writers.push(tokio::spawn(write(client.clone(), name, stop.clone(), count.clone())));
         }
     }
+
     reaches(&count, 200).await;
     cluster.members[leader].kill();
     let before = count.load(Ordering::SeqCst);
     reaches(&count, before + 400).await;
-    enough.store(true, Ordering::SeqCst);
+    stop.store(true, Ordering::SeqCst);
 
     let mut acknowledged = Vec::new();
     for writer in writers {
-        let told = writer.await.unwrap();
+        let stats = writer.await.unwrap();
         eprintln!(
             "{} acknowledged, {} unknown, longest {:?}",
-            told.acknowledged.len(),
-            told.failed,
-            told.longest
+            stats.acknowledged.len(),
+            stats.failed,
+            stats.longest
         );
-        acknowledged.extend(told.acknowledged);
+        acknowledged.extend(stats.acknowledged);
     }
     for renewal in renewals {
         renewal.await.unwrap();
     }
+
     for &member in &survivors {
         let kvs = Client::connect(&cluster, member).await.all().await;
         let missing = acknowledged
@@ -267,68 +279,91 @@ async fn a_leaders_death_under_load_costs_no_acknowledged_write_and_no_lease() {
 
 /// Checks which requests a member without a quorum refuses, and which it still serves.
 async fn alone(client: &mut Client, watch: &mut Streaming<WatchResponse>) {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut other = client.clone();
     let (put, get) = tokio::join!(client.put("alone", 0), other.get("before", false));
     for status in [put.unwrap_err(), get.unwrap_err()] {
         assert_eq!(status.code(), Code::Unavailable);
         assert!(status.message().starts_with("etcdserver: request timed out"), "{status}");
     }
-    eprintln!("refused after {:?}", began.elapsed());
+    eprintln!("refused after {:?}", started.elapsed());
+
     let (found, _) = client.get("before", true).await.unwrap();
-    assert!(found.is_some(), "a serializable read asks nobody");
+    assert!(found.is_some(), "a serializable read needs no quorum");
+
     let ended = loop {
         if let Err(status) = watch.message().await {
             break status;
         }
     };
     assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: no leader"));
-    let refused = client.watch(true).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
+
+    let error = client.watch(true).await.unwrap_err();
+    assert_eq!((error.code(), error.message()), (Code::Unavailable, "etcdserver: no leader"));
     client.watch(false).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_nothing_is_made_up_and_with_one_all_goes_on() {
-    let mut cluster = Cluster::start(3);
-    let leader = cluster.leader().await;
-    // The remaining member is the leader in the first round and a follower in the second.
-    for left in [leader, (leader + 1) % 3] {
-        let mut client = Client::connect(&cluster, left).await;
-        client.put("before", 0).await.unwrap();
-        let id = client.grant().await;
-        let mut watch = client.watch(true).await.unwrap();
-        let others: Vec<usize> = (0..3).filter(|member| *member != left).collect();
-        others.iter().for_each(|member| cluster.members[*member].kill());
-        alone(&mut client, &mut watch).await;
-        others.iter().for_each(|member| cluster.members[*member].begin());
-        others.iter().for_each(|member| cluster.members[*member].wait_until_ready());
-        let revision = client.put("after", 0).await.unwrap();
-        assert!(client.keep_alive(id).await.unwrap() == TTL_S, "its holder had time to come back");
-        for member in others {
-            let mut other = Client::connect(&cluster, member).await;
-            let (found, at) = other.get("after", false).await.unwrap();
-            assert_eq!((found.unwrap().mod_revision, at), (revision, revision));
-        }
+/// Kills all members but `survivor`, checks how it serves alone, and restarts the others.
+async fn lose_and_regain_quorum(cluster: &mut Cluster, survivor: usize) {
+    let mut client = Client::connect(cluster, survivor).await;
+    client.put("before", 0).await.unwrap();
+    let id = client.grant().await;
+    let mut watch = client.watch(true).await.unwrap();
+
+    let others = [(survivor + 1) % 3, (survivor + 2) % 3];
+    for member in others {
+        cluster.members[member].kill();
+    }
+    alone(&mut client, &mut watch).await;
+
+    for member in others {
+        cluster.members[member].begin();
+    }
+    for member in others {
+        cluster.members[member].wait_until_ready();
+    }
+
+    let revision = client.put("after", 0).await.unwrap();
+    assert_eq!(client.keep_alive(id).await.unwrap(), TTL_S, "the lease survives the outage");
+    for member in others {
+        let mut other = Client::connect(cluster, member).await;
+        let (found, read_revision) = other.get("after", false).await.unwrap();
+        assert_eq!((found.unwrap().mod_revision, read_revision), (revision, revision));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_returns_serves_only_what_is_not_older_than_what_it_said() {
+async fn leader_fails_requests_until_quorum_returns() {
+    let mut cluster = Cluster::start(3);
+    let leader = cluster.leader().await;
+    lose_and_regain_quorum(&mut cluster, leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_fails_requests_until_quorum_returns() {
+    let mut cluster = Cluster::start(3);
+    let follower = (cluster.leader().await + 1) % 3;
+    lose_and_regain_quorum(&mut cluster, follower).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_member_catches_up_before_serving() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let returning = (leader + 1) % 3;
     let other = (leader + 2) % 3;
     let mut client = Client::connect(&cluster, other).await;
+
     for round in 0..3 {
         cluster.members[returning].kill();
         let mut revision = 0;
         for number in 0..50 {
             revision = client.put(&format!("{round}/{number}"), 0).await.unwrap();
         }
+
         cluster.members[returning].restart();
         let mut returned = Client::connect(&cluster, returning).await;
-        let (_, at) = returned.get("anything", true).await.unwrap();
-        assert!(at >= revision, "{at} < {revision}");
+        let (_, read_revision) = returned.get("anything", true).await.unwrap();
+        assert!(read_revision >= revision, "{read_revision} < {revision}");
     }
 }

@@ -42,10 +42,13 @@ impl From<Status> for Answer {
     fn from(status: Status) -> Answer {
         // Errors that the client's library produces for a broken connection are not responses of a
         // server. A stream reset by the server is one.
-        const OWN: [&str; 4] = ["transport error", "h2 protocol error", "connect", "operation was canceled"];
+        const TRANSPORT_ERRORS: [&str; 4] =
+            ["transport error", "h2 protocol error", "connect", "operation was canceled"];
+
         let text = status.message().to_owned();
-        let own = std::error::Error::source(&status).is_some() || OWN.iter().any(|own| text.contains(own));
-        if own && !text.contains("stream error received") {
+        let is_transport_error = std::error::Error::source(&status).is_some()
+            || TRANSPORT_ERRORS.iter().any(|error| text.contains(error));
+        if is_transport_error && !text.contains("stream error received") {
             return Answer::Silence;
         }
         Answer::Refused(format!("{:?}", status.code()), text)
@@ -71,24 +74,29 @@ impl Callers {
             answers: Arc::default(),
             refusals: Arc::default(),
         };
+
         for endpoint in cluster.endpoints() {
             for service in ["Lease", "Sessions"] {
                 let stop = callers.stop.clone();
-                let answers = callers.answers.clone();
-                let refusals = callers.refusals.clone();
+                let renewals = callers.answers.clone();
+                let errors = callers.refusals.clone();
                 let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect_lazy();
+
                 callers.tasks.spawn(async move {
-                    let mut tally = Tally::new();
+                    let mut counts = Tally::new();
                     while !stop.load(Ordering::Relaxed) {
-                        let asked = ask(channel.clone(), service, lease);
-                        let answer = tokio::time::timeout(PATIENCE, asked).await.unwrap_or(Answer::Silence);
-                        answers.fetch_add(usize::from(answer == Answer::Ttl(TTL)), Ordering::Relaxed);
-                        refusals
-                            .fetch_add(usize::from(matches!(answer, Answer::Refused(..))), Ordering::Relaxed);
-                        *tally.entry((service, answer)).or_default() += 1;
+                        let call = ask(channel.clone(), service, lease);
+                        let outcome = tokio::time::timeout(PATIENCE, call).await.unwrap_or(Answer::Silence);
+
+                        renewals.fetch_add(usize::from(outcome == Answer::Ttl(TTL)), Ordering::Relaxed);
+                        errors.fetch_add(
+                            usize::from(matches!(outcome, Answer::Refused(..))),
+                            Ordering::Relaxed,
+                        );
+                        *counts.entry((service, outcome)).or_default() += 1;
                         tokio::time::sleep(PAUSE).await;
                     }
-                    tally
+                    counts
                 });
             }
         }
@@ -103,7 +111,7 @@ impl Callers {
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("renewals go on");
+        tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("renewals have stalled");
     }
 
     /// Waits until servers have refused two renewals.
@@ -116,45 +124,40 @@ impl Callers {
         };
         tokio::time::timeout(Duration::from_secs(60), waiting)
             .await
-            .expect("somebody is told that it is unavailable");
+            .expect("no renewal failed with an error");
     }
 
     async fn finish(mut self) -> Tally {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Tally::new();
-        while let Some(tally) = self.tasks.join_next().await {
-            for (answer, count) in tally.unwrap() {
-                *all.entry(answer).or_default() += count;
+
+        let mut total = Tally::new();
+        while let Some(counts) = self.tasks.join_next().await {
+            for (outcome, count) in counts.unwrap() {
+                *total.entry(outcome).or_default() += count;
             }
         }
-        all
+        total
     }
 }
 
 async fn ask(channel: Channel, service: &str, lease: i64) -> Answer {
-    match service {
-        "Lease" => {
-            let question = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
-            let told = async {
-                let mut answers = LeaseClient::new(channel).lease_keep_alive(question).await?.into_inner();
-                Ok::<_, Status>(
-                    answers.message().await?.map_or(Answer::Nothing, |told| Answer::Ttl(told.ttl)),
-                )
-            };
-            told.await.unwrap_or_else(Answer::from)
+    let call = async {
+        if service == "Lease" {
+            let request = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
+            let mut stream = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
+            let response = stream.message().await?;
+            return Ok(response.map_or(Answer::Nothing, |response| Answer::Ttl(response.ttl)));
         }
-        _ => match SessionsClient::new(channel)
-            .beat(BeatRequest { sessions: vec![lease], ..Default::default() })
-            .await
-        {
-            Ok(told) => Answer::Ttl(told.into_inner().beats[0].ttl),
-            Err(status) => Answer::from(status),
-        },
-    }
+
+        let request = BeatRequest { sessions: vec![lease], ..Default::default() };
+        let response = SessionsClient::new(channel).beat(request).await?.into_inner();
+        Ok::<_, Status>(Answer::Ttl(response.beats[0].ttl))
+    };
+    call.await.unwrap_or_else(Answer::from)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_keepalive_is_answered_with_a_ttl_or_unavailable_whatever_happens_to_leaders() {
+async fn keepalive_returns_ttl_or_unavailable_during_leader_faults() {
     let mut cluster = Cluster::start(3);
     let mut client = LeaseClient::connect(cluster.members[0].endpoint()).await.unwrap();
     let lease = client.lease_grant(LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().into_inner().id;
@@ -174,8 +177,7 @@ async fn a_keepalive_is_answered_with_a_ttl_or_unavailable_whatever_happens_to_l
     cluster.members[frozen].go_on();
     callers.go_on().await;
 
-    // With two members down there is no leader. Continues once callers of the third member have
-    // been told so.
+    // With two members down there is no leader. Wait until the third member reports that.
     let first = (frozen + 1) % 3;
     let second = (frozen + 2) % 3;
     cluster.members[first].kill();
@@ -192,16 +194,17 @@ async fn a_keepalive_is_answered_with_a_ttl_or_unavailable_whatever_happens_to_l
         cluster.members[member].restart();
         callers.go_on().await;
     }
-    let tally = callers.finish().await;
-    eprintln!("{tally:#?}");
-    let allowed = |answer: &Answer| match answer {
+
+    let counts = callers.finish().await;
+    eprintln!("{counts:#?}");
+    let allowed = |outcome: &Answer| match outcome {
         Answer::Ttl(ttl) => *ttl == TTL,
         Answer::Refused(code, _) => *code == format!("{:?}", Code::Unavailable),
         Answer::Silence => true,
         Answer::Nothing => false,
     };
-    let wrong: Vec<_> = tally.keys().filter(|(_, answer)| !allowed(answer)).collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    let unexpected: Vec<_> = counts.keys().filter(|(_, outcome)| !allowed(outcome)).collect();
+    assert!(unexpected.is_empty(), "{unexpected:#?}");
 
     // Once the lease has really ended, every member must say so.
     let mut client = LeaseClient::connect(cluster.members[0].endpoint()).await.unwrap();

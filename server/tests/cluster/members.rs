@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
-use tenure_harness::{Cluster, Etcd, Launch, NEW, OLD, Program};
+use tenure_harness::{Cluster, Etcd, NEW, OLD, Program, free_port};
 use tenure_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest,
     RangeRequest,
@@ -25,56 +25,58 @@ const SHORT_LOG: [&str; 4] = ["--snapshot-count", "200", "--snapshot-catchup-ent
 
 /// Runs etcdctl against one member. Returns its exit code and the output of both streams, without
 /// its own log lines.
-fn etcdctl(etcd: Etcd, cluster: &Cluster, member: usize, words: &[&str]) -> (i32, String) {
+fn etcdctl(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> (i32, String) {
     let endpoint = cluster.members[member].endpoint();
-    let mut all = vec!["--endpoints", &endpoint, "--command-timeout=60s"];
-    all.extend(words);
-    let finished = Program::start(&etcd.etcdctl(), &all).finish(BOUND);
-    let said = format!("{}{}", finished.stdout, finished.stderr);
-    let said = said.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
-    (finished.code(), said)
+    let mut full_args = vec!["--endpoints", &endpoint, "--command-timeout=60s"];
+    full_args.extend(args);
+    let finished = Program::start(&etcd.etcdctl(), &full_args).finish(BOUND);
+
+    let output = format!("{}{}", finished.stdout, finished.stderr);
+    let output = output.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
+    (finished.code(), output)
 }
 
 /// Runs [`etcdctl`], which must succeed, and returns its output.
-fn ctl(etcd: Etcd, cluster: &Cluster, member: usize, words: &[&str]) -> String {
-    let (code, said) = etcdctl(etcd, cluster, member, words);
-    assert_eq!(code, 0, "etcdctl {} {words:?}: {said}", etcd.version);
-    said
+fn ctl(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
+    let (code, output) = etcdctl(etcd, cluster, member, args);
+    assert_eq!(code, 0, "etcdctl {} {args:?}: {output}", etcd.version);
+    output
 }
 
 /// Repeats [`etcdctl`] until it succeeds, because some requests are refused for a moment after a
 /// change.
-fn ctl_eventually(etcd: Etcd, cluster: &Cluster, member: usize, words: &[&str]) -> String {
-    tenure_harness::eventually(&format!("etcdctl {words:?}"), BOUND, || {
-        let (code, said) = etcdctl(etcd, cluster, member, words);
-        (code == 0).then_some(said)
+fn ctl_eventually(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
+    tenure_harness::eventually(&format!("etcdctl {args:?}"), BOUND, || {
+        let (code, output) = etcdctl(etcd, cluster, member, args);
+        (code == 0).then_some(output)
     })
 }
 
 /// Returns a member's ID in hex, as etcdctl prints and accepts it.
-fn id_of(etcd: Etcd, cluster: &Cluster, asked: usize, member: usize) -> String {
+fn id_of(etcd: Etcd, cluster: &Cluster, via: usize, member: usize) -> String {
     let url = cluster.members[member].launch.peer_url();
-    let listed = ctl(etcd, cluster, asked, &["member", "list"]);
+    let listed = ctl(etcd, cluster, via, &["member", "list"]);
     let line = listed.lines().find(|line| line.contains(&url)).unwrap_or_else(|| panic!("{url}: {listed}"));
     line.split(',').next().unwrap().to_owned()
 }
 
-async fn members(cluster: &Cluster, asked: usize) -> Vec<Member> {
-    let mut client = ClusterClient::connect(cluster.members[asked].endpoint()).await.unwrap();
+async fn members(cluster: &Cluster, via: usize) -> Vec<Member> {
+    let mut client = ClusterClient::connect(cluster.members[via].endpoint()).await.unwrap();
     client.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner().members
 }
 
-async fn id(cluster: &Cluster, asked: usize, member: usize) -> u64 {
+async fn id(cluster: &Cluster, via: usize, member: usize) -> u64 {
     let url = cluster.members[member].launch.peer_url();
-    members(cluster, asked).await.into_iter().find(|member| member.peer_urls.contains(&url)).unwrap().id
+    members(cluster, via).await.into_iter().find(|member| member.peer_urls.contains(&url)).unwrap().id
 }
 
-/// Adds a member without starting it. `present` are the members that it will join.
-async fn add(cluster: &mut Cluster, asked: usize, present: &[usize]) -> usize {
-    let number = cluster.newcomer(present, &SHORT_LOG);
+/// Adds a member without starting it. `existing` are the members that it will join.
+async fn add(cluster: &mut Cluster, via: usize, existing: &[usize]) -> usize {
+    let number = cluster.newcomer(existing, &SHORT_LOG);
     let peer_urls = vec![cluster.members[number].launch.peer_url()];
-    let endpoint = cluster.members[asked].endpoint();
+    let endpoint = cluster.members[via].endpoint();
     let request = MemberAddRequest { peer_urls, is_learner: false };
+
     repeat("a member is added", async || {
         let mut client = ClusterClient::connect(endpoint.clone()).await.ok()?;
         client.member_add(request.clone()).await.ok()
@@ -83,32 +85,34 @@ async fn add(cluster: &mut Cluster, asked: usize, present: &[usize]) -> usize {
     number
 }
 
-async fn remove(cluster: &Cluster, asked: usize, member: u64) {
-    let endpoint = cluster.members[asked].endpoint();
-    let mut tries = 0;
+async fn remove(cluster: &Cluster, via: usize, member: u64) {
+    let endpoint = cluster.members[via].endpoint();
+    let mut attempts = 0;
     repeat("a member is removed", async || {
-        tries += 1;
+        attempts += 1;
         let mut client = ClusterClient::connect(endpoint.clone()).await.ok()?;
         match client.member_remove(MemberRemoveRequest { id: member }).await {
             Ok(_) => Some(()),
             // An earlier attempt took effect although its response was lost.
-            Err(status) if tries > 1 && status.code() == Code::NotFound => Some(()),
+            Err(status) if attempts > 1 && status.code() == Code::NotFound => Some(()),
             Err(_) => None,
         }
     })
     .await;
 }
 
-async fn repeat<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let repeated = async {
+async fn repeat<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let retries = async {
         loop {
             match attempt().await {
-                Some(done) => return done,
+                Some(value) => return value,
                 None => tokio::time::sleep(PAUSE).await,
             }
         }
     };
-    tokio::time::timeout(BOUND, repeated).await.unwrap_or_else(|_| panic!("waited in vain until {what}"))
+    tokio::time::timeout(BOUND, retries)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }
 
 /// Writers that continue through all failures and count the acknowledged writes.
@@ -143,26 +147,28 @@ impl Load {
 /// Writes one key after the other, each until it is acknowledged, through any member that answers.
 async fn write(writer: usize, endpoints: Arc<Mutex<Vec<String>>>, stop: Arc<AtomicBool>) -> (usize, u32) {
     let mut acknowledged = 0;
-    let mut turn = writer;
+    let mut endpoint_index = writer;
     let mut client = None;
     while !stop.load(Ordering::Relaxed) {
         if client.is_none() {
             let endpoint = {
                 let endpoints = endpoints.lock();
-                endpoints[turn % endpoints.len()].clone()
+                endpoints[endpoint_index % endpoints.len()].clone()
             };
             client = KvClient::connect(endpoint).await.ok();
         }
+
         let request =
             PutRequest { key: key(writer, acknowledged).into(), value: "v".into(), ..Default::default() };
         let outcome = match &mut client {
             Some(client) => tokio::time::timeout(Duration::from_secs(3), client.put(request)).await.ok(),
             None => None,
         };
+
         if outcome.is_some_and(|outcome| outcome.is_ok()) {
             acknowledged += 1;
         } else {
-            turn += 1;
+            endpoint_index += 1;
             client = None;
             tokio::time::sleep(PAUSE).await;
         }
@@ -174,146 +180,166 @@ fn key(writer: usize, number: u32) -> String {
     format!("load/{writer}/{number:08}")
 }
 
-async fn check_nothing_lost(cluster: &Cluster, asked: usize, acknowledged: &[(usize, u32)]) {
-    let mut client = KvClient::connect(cluster.members[asked].endpoint()).await.unwrap();
+async fn check_nothing_lost(cluster: &Cluster, via: usize, acknowledged: &[(usize, u32)]) {
+    let mut client = KvClient::connect(cluster.members[via].endpoint()).await.unwrap();
     for (writer, count) in acknowledged {
-        let (key, range_end) = (key(*writer, 0).into(), key(*writer, *count).into());
+        let range_end = key(*writer, *count).into();
+        let key = key(*writer, 0).into();
         let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
         let found = client.range(request).await.unwrap().into_inner().count;
-        assert_eq!(found, i64::from(*count), "writer {writer}: not all that was acknowledged is there");
+        assert_eq!(found, i64::from(*count), "writer {writer}: acknowledged writes are missing");
         assert!(*count > 0, "writer {writer} wrote nothing");
     }
 }
 
 #[test]
-fn etcdctl_lists_moves_and_asks_all_members() {
+fn etcdctl_queries_members_and_moves_leader() {
     let cluster = Cluster::start(3);
     for etcd in [OLD, NEW] {
         let listed = ctl(etcd, &cluster, 0, &["member", "list"]);
         assert_eq!(listed.lines().count(), 3, "{listed}");
         assert!(listed.lines().all(|line| line.contains("started") && line.ends_with("false")), "{listed}");
+
         for command in ["status", "health", "hashkv"] {
-            let said = ctl_eventually(etcd, &cluster, 1, &["endpoint", command, "--cluster"]);
-            let asked = said.lines().filter(|line| line.starts_with("http://127.0.0.1:")).count();
-            assert_eq!(asked, 3, "{said}");
+            let output = ctl_eventually(etcd, &cluster, 1, &["endpoint", command, "--cluster"]);
+            let endpoint_count = output.lines().filter(|line| line.starts_with("http://127.0.0.1:")).count();
+            assert_eq!(endpoint_count, 3, "{output}");
         }
+
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join("backup");
         ctl(etcd, &cluster, 2, &["snapshot", "save", file.to_str().unwrap()]);
 
         let status = ctl(etcd, &cluster, 0, &["endpoint", "status", "--cluster"]);
-        let leading = |line: &&str| line.split(", ").nth(4) == Some("true");
-        let leader = status.lines().find(leading).expect("one leads");
-        let follower = status.lines().find(|line| !leading(line)).unwrap().split(", ").nth(1).unwrap();
+        let is_leader = |line: &&str| line.split(", ").nth(4) == Some("true");
+        let leader = status.lines().find(is_leader).expect("no member is the leader");
+        let follower = status.lines().find(|line| !is_leader(line)).unwrap().split(", ").nth(1).unwrap();
         let endpoints = cluster.endpoints();
-        let leads = (0..3).find(|member| leader.starts_with(&endpoints[*member])).unwrap();
-        let (code, said) = etcdctl(etcd, &cluster, (leads + 1) % 3, &["move-leader", follower]);
-        assert!(code != 0 && said.contains("no leader endpoint given"), "{said}");
-        let (code, said) = etcdctl(etcd, &cluster, leads, &["move-leader", "1234"]);
-        assert!(code != 0 && said.contains("etcdserver: bad leader transferee"), "{said}");
-        let said = ctl(etcd, &cluster, leads, &["move-leader", follower]);
-        assert!(said.starts_with("Leadership transferred from"), "{said}");
+        let leader_index = (0..3).find(|member| leader.starts_with(&endpoints[*member])).unwrap();
+
+        let (code, output) = etcdctl(etcd, &cluster, (leader_index + 1) % 3, &["move-leader", follower]);
+        assert!(code != 0 && output.contains("no leader endpoint given"), "{output}");
+        let (code, output) = etcdctl(etcd, &cluster, leader_index, &["move-leader", "1234"]);
+        assert!(code != 0 && output.contains("etcdserver: bad leader transferee"), "{output}");
+
+        let output = ctl(etcd, &cluster, leader_index, &["move-leader", follower]);
+        assert!(output.starts_with("Leadership transferred from"), "{output}");
     }
 }
 
 /// Checks the refusals of a cluster that has the learner `id`, which was added with `url` and is
 /// not started.
-fn check_refusals(etcd: Etcd, cluster: &Cluster, asked: usize, url: &str, id: &str) {
-    let refused = |words: &[&str], why: &str| {
-        let (code, said) = etcdctl(etcd, cluster, asked, words);
-        assert!(code != 0 && said.contains(why), "{words:?}: {said}");
+fn check_refusals(etcd: Etcd, cluster: &Cluster, via: usize, url: &str, id: &str) {
+    let assert_fails = |args: &[&str], expected: &str| {
+        let (code, output) = etcdctl(etcd, cluster, via, args);
+        assert!(code != 0 && output.contains(expected), "{args:?}: {output}");
     };
-    let taken = format!("--peer-urls=http://10.0.0.1:1,{url}");
-    refused(&["member", "add", "x", &taken, "--learner"], "etcdserver: Peer URLs already exists");
-    refused(
+
+    let duplicate_url = format!("--peer-urls=http://10.0.0.1:1,{url}");
+    assert_fails(
+        &["member", "add", "x", &duplicate_url, "--learner"],
+        "etcdserver: Peer URLs already exists",
+    );
+    assert_fails(
         &["member", "add", "x", "--peer-urls=http://10.0.0.1:1", "--learner"],
         "too many learner members",
     );
-    refused(&["member", "promote", id], "can only promote a learner member which is in sync with leader");
-    refused(&["member", "remove", "1234"], "etcdserver: member not found");
-    refused(&["member", "promote", "1234"], "etcdserver: member not found");
-    refused(&["member", "update", "1234", "--peer-urls=http://10.0.0.1:1"], "etcdserver: member not found");
-    refused(&["member", "promote", &id_of(etcd, cluster, asked, 0)], "can only promote a learner member");
+    assert_fails(
+        &["member", "promote", id],
+        "can only promote a learner member which is in sync with leader",
+    );
+    assert_fails(&["member", "remove", "1234"], "etcdserver: member not found");
+    assert_fails(&["member", "promote", "1234"], "etcdserver: member not found");
+    assert_fails(
+        &["member", "update", "1234", "--peer-urls=http://10.0.0.1:1"],
+        "etcdserver: member not found",
+    );
+    assert_fails(&["member", "promote", &id_of(etcd, cluster, via, 0)], "can only promote a learner member");
 }
 
 #[test]
-fn etcdctl_adds_updates_promotes_and_removes() {
+fn etcdctl_adds_updates_promotes_and_removes_members() {
     let mut cluster = Cluster::start(3);
-    let mut present = vec![0, 1, 2];
-    for (etcd, asked) in [(OLD, 0), (NEW, 1)] {
-        let number = cluster.newcomer(&present, &[]);
-        let url = cluster.members[number].launch.peer_url();
-        let name = cluster.members[number].launch.name.clone();
+    let mut existing = vec![0, 1, 2];
+    for (etcd, via) in [(OLD, 0), (NEW, 1)] {
+        let learner = cluster.newcomer(&existing, &[]);
+        let url = cluster.members[learner].launch.peer_url();
+        let name = cluster.members[learner].launch.name.clone();
         let add = ["member", "add", &name, &format!("--peer-urls={url}"), "--learner"];
-        let said = ctl_eventually(etcd, &cluster, asked, &add);
+        let output = ctl_eventually(etcd, &cluster, via, &add);
         assert!(
-            said.contains("added to cluster") && said.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""),
-            "{said}"
+            output.contains("added to cluster") && output.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""),
+            "{output}"
         );
-        let id = id_of(etcd, &cluster, asked, number);
-        let listed = ctl(etcd, &cluster, asked, &["member", "list"]);
-        assert!(listed.contains(&format!("{id}, unstarted, , {url}, , true")), "{listed}");
-        check_refusals(etcd, &cluster, asked, &url, &id);
 
-        cluster.members[number].restart();
-        let serves = |words: &[&str]| etcdctl(etcd, &cluster, number, words);
-        assert_eq!(serves(&["get", "k", "--consistency=s"]).0, 0);
-        let (code, said) = serves(&["put", "k", "v"]);
-        assert!(code != 0 && said.contains("etcdserver: rpc not supported for learner"), "{said}");
-        let status = ctl(etcd, &cluster, number, &["endpoint", "status"]);
+        let id = id_of(etcd, &cluster, via, learner);
+        let listed = ctl(etcd, &cluster, via, &["member", "list"]);
+        assert!(listed.contains(&format!("{id}, unstarted, , {url}, , true")), "{listed}");
+        check_refusals(etcd, &cluster, via, &url, &id);
+
+        cluster.members[learner].restart();
+        let on_learner = |args: &[&str]| etcdctl(etcd, &cluster, learner, args);
+        assert_eq!(on_learner(&["get", "k", "--consistency=s"]).0, 0);
+        let (code, output) = on_learner(&["put", "k", "v"]);
+        assert!(code != 0 && output.contains("etcdserver: rpc not supported for learner"), "{output}");
+        let status = ctl(etcd, &cluster, learner, &["endpoint", "status"]);
         assert_eq!(status.split(", ").nth(5), Some("true"), "{status}");
-        ctl_eventually(etcd, &cluster, asked, &["member", "promote", &id]);
+
+        ctl_eventually(etcd, &cluster, via, &["member", "promote", &id]);
         tenure_harness::eventually("the new voter serves", BOUND, || {
-            (etcdctl(etcd, &cluster, number, &["put", "k", "v"]).0 == 0).then_some(())
+            (etcdctl(etcd, &cluster, learner, &["put", "k", "v"]).0 == 0).then_some(())
         });
 
         let both = format!("--peer-urls={url},http://localhost:1");
-        ctl(etcd, &cluster, number, &["member", "update", &id, &both]);
-        let listed = ctl(etcd, &cluster, number, &["member", "list"]);
+        ctl(etcd, &cluster, learner, &["member", "update", &id, &both]);
+        let listed = ctl(etcd, &cluster, learner, &["member", "list"]);
         assert!(
             listed.contains(&format!("{url};http://localhost:1"))
                 || listed.contains(&format!("{url},http://localhost:1")),
             "{listed}"
         );
-        ctl(etcd, &cluster, asked, &["member", "update", &id, &format!("--peer-urls={url}")]);
+        ctl(etcd, &cluster, via, &["member", "update", &id, &format!("--peer-urls={url}")]);
 
         // Removes one of the original members, so that the quorum depends on the new one.
-        let oldest = present.remove(present.len() - 1);
-        let leaving = id_of(etcd, &cluster, asked, oldest);
-        let said = ctl_eventually(etcd, &cluster, asked, &["member", "remove", &leaving]);
-        assert!(said.contains("removed from cluster"), "{said}");
+        let oldest = existing.remove(existing.len() - 1);
+        let leaving = id_of(etcd, &cluster, via, oldest);
+        let output = ctl_eventually(etcd, &cluster, via, &["member", "remove", &leaving]);
+        assert!(output.contains("removed from cluster"), "{output}");
         assert!(cluster.members[oldest].wait_until_ended().is_some());
-        present.push(number);
+        existing.push(learner);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
+async fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     let mut cluster = Cluster::start_with(1, &SHORT_LOG);
     let load = Load::start(cluster.endpoints(), 4);
+
     for size in 1..5 {
-        let present: Vec<usize> = (0..size).collect();
+        let existing: Vec<usize> = (0..size).collect();
         // Every member accepts the request.
-        let number = add(&mut cluster, size - 1, &present).await;
+        let number = add(&mut cluster, size - 1, &existing).await;
         cluster.members[number].restart();
         load.use_endpoints(cluster.endpoints());
     }
     assert_eq!(members(&cluster, 2).await.len(), 5);
-    for gone in 0..4 {
-        let id = id(&cluster, 4, gone).await;
-        load.use_endpoints(cluster.endpoints()[gone + 1..].to_vec());
+
+    for removed in 0..4 {
+        let id = id(&cluster, 4, removed).await;
+        load.use_endpoints(cluster.endpoints()[removed + 1..].to_vec());
         // A member that is asked to remove itself still responds.
-        remove(&cluster, if gone % 2 == 0 { gone } else { 4 }, id).await;
-        assert_eq!(cluster.members[gone].wait_until_ended(), Some(1));
-        assert!(cluster.members[gone].latest_log().contains("was removed from the cluster"));
+        remove(&cluster, if removed % 2 == 0 { removed } else { 4 }, id).await;
+        assert_eq!(cluster.members[removed].wait_until_ended(), Some(1));
+        assert!(cluster.members[removed].latest_log().contains("was removed from the cluster"));
     }
+
     let acknowledged = load.end().await;
     assert_eq!(members(&cluster, 4).await.len(), 1);
     check_nothing_lost(&cluster, 4, &acknowledged).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_member_is_replaced() {
+async fn dead_member_can_be_replaced() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let dead = (leader + 1) % 3;
@@ -321,13 +347,15 @@ async fn a_dead_member_is_replaced() {
     let dead_id = id(&cluster, leader, dead).await;
     let load = Load::start(vec![cluster.members[leader].endpoint(), cluster.members[other].endpoint()], 2);
     cluster.members[dead].kill();
+
     // While one of three members is down, neither of the others may be removed.
-    let refused = {
+    let error = {
         let mut client = ClusterClient::connect(cluster.members[other].endpoint()).await.unwrap();
         let id = id(&cluster, other, leader).await;
         client.member_remove(MemberRemoveRequest { id }).await.unwrap_err()
     };
-    assert_eq!(refused.message(), "etcdserver: unhealthy cluster");
+    assert_eq!(error.message(), "etcdserver: unhealthy cluster");
+
     remove(&cluster, other, dead_id).await;
     let number = add(&mut cluster, other, &[leader, other]).await;
     cluster.members[number].restart();
@@ -343,20 +371,22 @@ async fn a_dead_member_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_data_is_kept_out() {
+async fn member_that_lost_its_data_cannot_rejoin() {
     let mut cluster = Cluster::start(3);
     let wiped = (cluster.leader().await + 1) % 3;
-    let own_id = id(&cluster, wiped, wiped).await;
-    let known = format!("member {own_id:x} has already been bootstrapped");
+    let original_id = id(&cluster, wiped, wiped).await;
+    let expected = format!("member {original_id:x} has already been bootstrapped");
     cluster.members[wiped].kill();
     std::fs::remove_dir_all(&cluster.members[wiped].launch.data_dir).unwrap();
+
     for state in ["new", "existing"] {
         cluster.members[wiped].launch.extra = vec!["--initial-cluster-state".to_owned(), state.to_owned()];
         cluster.members[wiped].begin();
         assert_eq!(cluster.members[wiped].wait_until_ended(), Some(1));
         let log = cluster.members[wiped].latest_log();
-        assert!(log.contains(&known), "{state}: {log}");
+        assert!(log.contains(&expected), "{state}: {log}");
     }
+
     // A member that kept its identity but lost its log is refused as well.
     let other = (wiped + 1) % 3;
     cluster.members[other].stop();
@@ -370,13 +400,15 @@ async fn a_member_that_lost_its_data_is_kept_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_that_was_cut_short_is_taken_up_again() {
+async fn interrupted_join_resumes_after_restart() {
     let mut cluster = Cluster::start(1);
     let number = add(&mut cluster, 0, &[0]).await;
     let identity = cluster.members[number].launch.data_dir.join("IDENTITY");
+
     cluster.members[number].begin();
-    repeat("the directory is marked", async || identity.exists().then_some(())).await;
+    repeat("the identity file is written", async || identity.exists().then_some(())).await;
     cluster.members[number].kill();
+
     // From here on the data directory counts, not the flags.
     cluster.members[number].launch.extra.clear();
     cluster.members[number].restart();
@@ -385,32 +417,33 @@ async fn a_join_that_was_cut_short_is_taken_up_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_moves_to_another_address() {
+async fn member_can_change_its_peer_url() {
     let mut cluster = Cluster::start(3);
     let moving = (cluster.leader().await + 1) % 3;
-    let asked = (moving + 1) % 3;
-    let own_id = id(&cluster, asked, moving).await;
+    let via = (moving + 1) % 3;
+    let original_id = id(&cluster, via, moving).await;
+
     cluster.members[moving].stop();
-    let home = tempfile::tempdir().unwrap();
-    let elsewhere = Launch::alone(Launch::program_under_test(), home.path()).peer_port;
-    cluster.members[moving].launch.peer_port = elsewhere;
+    cluster.members[moving].launch.peer_port = free_port();
     let peer_urls = vec![cluster.members[moving].launch.peer_url()];
-    let mut client = ClusterClient::connect(cluster.members[asked].endpoint()).await.unwrap();
-    client.member_update(MemberUpdateRequest { id: own_id, peer_urls }).await.unwrap();
+    let mut client = ClusterClient::connect(cluster.members[via].endpoint()).await.unwrap();
+    client.member_update(MemberUpdateRequest { id: original_id, peer_urls }).await.unwrap();
+
     cluster.members[moving].restart();
     cluster.caught_up(moving).await;
-    assert_eq!(id(&cluster, moving, moving).await, own_id);
+    assert_eq!(id(&cluster, moving, moving).await, original_id);
 }
 
 /// A learner never campaigns, so it cannot learn of its removal from an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_was_removed_stops() {
+async fn removed_learner_stops() {
     let mut cluster = Cluster::start(1);
     let number = cluster.newcomer(&[0], &[]);
     let peer_urls = vec![cluster.members[number].launch.peer_url()];
     let mut client = ClusterClient::connect(cluster.members[0].endpoint()).await.unwrap();
     client.member_add(MemberAddRequest { peer_urls, is_learner: true }).await.unwrap();
     cluster.members[number].restart();
+
     let id = id(&cluster, 0, number).await;
     remove(&cluster, 0, id).await;
     assert_eq!(cluster.members[number].wait_until_ended(), Some(1));

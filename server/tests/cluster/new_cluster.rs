@@ -47,6 +47,7 @@ async fn disaster(stop: fn(&mut tenure_harness::Server)) -> (Cluster, usize) {
     for number in 0..KEYS {
         put(&cluster.members[leader].endpoint(), &format!("key {number:03}")).await;
     }
+
     let survivor = (leader + 1) % 3;
     cluster.caught_up(survivor).await;
     stop(&mut cluster.members[survivor]);
@@ -58,14 +59,15 @@ async fn disaster(stop: fn(&mut tenure_harness::Server)) -> (Cluster, usize) {
 }
 
 #[tokio::test]
-async fn the_last_survivor_goes_on_alone_and_can_grow_again() {
+async fn forced_cluster_keeps_data_and_accepts_new_members() {
     let (mut cluster, survivor) = disaster(tenure_harness::Server::kill).await;
     let endpoint = cluster.members[survivor].endpoint();
     cluster.members[survivor].launch.extra.push(FLAG.to_owned());
     cluster.members[survivor].restart();
+
     let log = cluster.members[survivor].latest_log();
     assert!(log.contains("made this member the only one of its cluster"), "{log}");
-    assert_eq!(everything(&endpoint).await.count, KEYS as i64, "all that it had is there");
+    assert_eq!(everything(&endpoint).await.count, KEYS as i64, "all keys are kept");
     assert_eq!(members(&endpoint).await.len(), 1);
     put(&endpoint, "afterwards").await;
 
@@ -75,23 +77,24 @@ async fn the_last_survivor_goes_on_alone_and_can_grow_again() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    copied.await.expect("the new member has everything");
+    copied.await.expect("the new member did not catch up");
 
     // The flag is still set, as in a unit file that was not changed back.
     cluster.members[survivor].stop();
     cluster.members[survivor].restart();
     let log = cluster.members[survivor].latest_log();
-    assert!(log.contains("has acted at an earlier start and is passed over"), "{log}");
+    assert!(log.contains("was already applied at an earlier start and is ignored"), "{log}");
     assert_eq!(members(&endpoint).await.len(), 2, "the new member is not forgotten");
 }
 
 #[tokio::test]
-async fn a_survivor_that_was_stopped_in_good_order_goes_on_too() {
+async fn force_new_cluster_works_after_graceful_stop() {
     let (mut cluster, survivor) = disaster(tenure_harness::Server::stop).await;
     let endpoint = cluster.members[survivor].endpoint();
     cluster.members[survivor].launch.extra.push(FLAG.to_owned());
     cluster.members[survivor].restart();
     assert_eq!(everything(&endpoint).await.count, KEYS as i64);
+
     // Without the flag, the member remains a cluster of one.
     cluster.members[survivor].stop();
     cluster.members[survivor].launch.extra.clear();
@@ -101,12 +104,13 @@ async fn a_survivor_that_was_stopped_in_good_order_goes_on_too() {
 }
 
 #[test]
-fn without_data_there_is_nothing_to_go_on_with() {
+fn force_new_cluster_fails_without_data() {
     let mut cluster = Cluster::prepared(3, &[FLAG]);
     cluster.members[0].begin();
     assert_eq!(cluster.members[0].wait_until_ended(), Some(1));
+
     let log = cluster.members[0].latest_log();
     let last: serde_json::Value =
         serde_json::from_str(log.lines().last().unwrap()).expect("the last line is JSON");
-    assert!(last["msg"].as_str().unwrap().contains("has none; give the --data-dir"), "{last}");
+    assert!(last["msg"].as_str().unwrap().contains("has none; set --data-dir"), "{last}");
 }

@@ -23,7 +23,7 @@ const FREQUENT_SNAPSHOTS: [&str; 4] = ["--snapshot-count", "500", "--snapshot-ca
 const BEYOND_THE_LOG: u32 = 4_000;
 
 /// Logged by a member that receives a snapshot.
-const COMING: &str = "a snapshot is coming";
+const COMING: &str = "receiving a snapshot";
 
 /// Returns a client of a member. It connects with its first request.
 fn client(cluster: &Cluster, member: usize) -> KvClient<Channel> {
@@ -63,7 +63,7 @@ fn other_than(members: [usize; 2]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_writes_outlive_the_leader_and_reach_whoever_was_away() {
+async fn acknowledged_writes_survive_successive_leader_failures() {
     let mut cluster = Cluster::start(3);
     let next = Arc::default();
     let first = cluster.leader().await;
@@ -87,102 +87,119 @@ async fn acknowledged_writes_outlive_the_leader_and_reach_whoever_was_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_behind_the_log_is_sent_a_snapshot_while_writes_go_on() {
+async fn lagging_member_receives_snapshot_during_writes() {
     let mut cluster = Cluster::start_with(3, &FREQUENT_SNAPSHOTS);
     let next = Arc::default();
     let leader = cluster.leader().await;
-    let away = other_than([leader, leader]);
+    let lagging = other_than([leader, leader]);
     let client = client(&cluster, leader);
     put_up_to(&client, &next, 100).await;
-    cluster.caught_up(away).await;
-    while !cluster.members[away].log().contains(COMING) {
-        cluster.members[away].stop();
+    cluster.caught_up(lagging).await;
+
+    while !cluster.members[lagging].log().contains(COMING) {
+        cluster.members[lagging].stop();
         // The leader keeps the entries that it is about to send until it notices that the member is
         // gone.
         for _ in 0..4 {
-            let upto = next.load(Ordering::Relaxed) + BEYOND_THE_LOG / 4;
-            put_up_to(&client, &next, upto).await;
+            let end = next.load(Ordering::Relaxed) + BEYOND_THE_LOG / 4;
+            put_up_to(&client, &next, end).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        let going_on = tokio::spawn({
+
+        let writer = tokio::spawn({
             let client = client.clone();
             let next = Arc::clone(&next);
             async move {
-                let upto = next.load(Ordering::Relaxed) + BEYOND_THE_LOG;
-                put_up_to(&client, &next, upto).await
+                let end = next.load(Ordering::Relaxed) + BEYOND_THE_LOG;
+                put_up_to(&client, &next, end).await
             }
         });
-        cluster.members[away].begin();
+
+        cluster.members[lagging].begin();
         let deadline = Deadline::after(Duration::from_secs(5));
-        while !cluster.members[away].log().contains(COMING)
+        while !cluster.members[lagging].log().contains(COMING)
             && tokio::task::block_in_place(|| deadline.pause())
         {}
-        going_on.await.unwrap();
+        writer.await.unwrap();
     }
     let written = next.load(Ordering::Relaxed);
 
     // The member must have caught up completely before more writes are acknowledged, and before it
     // can lead.
-    let other = other_than([leader, away]);
+    let other = other_than([leader, lagging]);
     cluster.members[other].kill();
     put_up_to(&client, &next, written + 100).await;
     cluster.members[leader].kill();
+
     // The installed snapshot and the log entries after it must survive a crash.
-    cluster.members[away].kill();
-    cluster.members[away].begin();
+    cluster.members[lagging].kill();
+    cluster.members[lagging].begin();
     cluster.members[other].begin();
-    assert_eq!(cluster.leader().await, away);
-    assert_eq!(count(&self::client(&cluster, away)).await, written + 100);
+    assert_eq!(cluster.leader().await, lagging);
+    assert_eq!(count(&self::client(&cluster, lagging)).await, written + 100);
 }
 
 /// Puts one key through one member, and retries until it succeeds.
 async fn put_at_last(client: &KvClient<Channel>, key: u32) {
-    let tried = async {
-        while !tokio::time::timeout(Duration::from_secs(1), put(client, key)).await.is_ok_and(|it| it.is_ok())
+    let retries = async {
+        while !tokio::time::timeout(Duration::from_secs(1), put(client, key))
+            .await
+            .is_ok_and(|result| result.is_ok())
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(BOUND, tried).await.expect("nothing is written any more");
+    tokio::time::timeout(BOUND, retries).await.expect("writes have stalled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_killed_or_frozen_is_replaced_and_disturbs_nobody_when_it_returns() {
+async fn failed_leader_is_replaced_and_rejoins_without_election() {
     let mut cluster = Cluster::start(3);
-    let notices =
+    let exit_detections =
         |cluster: &Cluster, member: usize| cluster.members[member].log().matches("process has ended").count();
+
     for round in 0..4 {
         let leader = cluster.leader().await;
-        let noticed = [0, 1, 2].map(|member| notices(&cluster, member));
+        let detections_before = [0, 1, 2].map(|member| exit_detections(&cluster, member));
         let client = client(&cluster, other_than([leader, leader]));
         put_at_last(&client, round).await;
-        let gone = Instant::now();
+
+        let failed_at = Instant::now();
         if round % 2 == 0 {
             cluster.members[leader].kill();
         } else {
             cluster.members[leader].freeze();
         }
         put_at_last(&client, round).await;
-        eprintln!("round {round}: writes went on after {:?}", gone.elapsed());
+        eprintln!("round {round}: writes resumed after {:?}", failed_at.elapsed());
 
-        let next = cluster.leader_other_than(Some(leader)).await;
+        let new_leader = cluster.leader_other_than(Some(leader)).await;
         // A killed leader is replaced before the election timeout. A frozen one still accepts
-        // connections, so only the timeout tells.
-        assert_eq!(notices(&cluster, next) - noticed[next], (round + 1) as usize % 2, "round {round}");
-        let before = cluster.status(next).await.unwrap();
+        // connections, so only the timeout detects it.
+        assert_eq!(
+            exit_detections(&cluster, new_leader) - detections_before[new_leader],
+            (round + 1) as usize % 2,
+            "round {round}"
+        );
+
+        let before = cluster.status(new_leader).await.unwrap();
         if round % 2 == 0 {
             cluster.members[leader].restart();
         } else {
             cluster.members[leader].go_on();
         }
         cluster.caught_up(leader).await;
-        let after = cluster.status(next).await.unwrap();
-        assert_eq!((after.leader, after.raft_term), (before.leader, before.raft_term), "it disturbed");
+        let after = cluster.status(new_leader).await.unwrap();
+        assert_eq!(
+            (after.leader, after.raft_term),
+            (before.leader, before.raft_term),
+            "the leader or term changed"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_stop_hands_over_first() {
+async fn stopping_leader_transfers_leadership() {
     // The leader must keep its term, however busy the machine is.
     let mut cluster = Cluster::start_with(5, &["--election-timeout=5000"]);
     let first = cluster.leader().await;
@@ -191,24 +208,27 @@ async fn a_leader_that_is_told_to_stop_hands_over_first() {
         cluster.caught_up(member).await;
     }
     let term = cluster.status(first).await.unwrap().raft_term;
+
     let stop = |cluster: &mut Cluster, member: usize| {
         tokio::task::block_in_place(|| cluster.members[member].stop());
         let log = cluster.members[member].log();
-        assert!(log.contains("handed the lead over"), "{log}");
+        assert!(log.contains("transferred leadership"), "{log}");
     };
     stop(&mut cluster, first);
     let second = cluster.leader_other_than(Some(first)).await;
     assert_eq!(cluster.status(second).await.unwrap().raft_term, term + 1);
+
     // The other members may not have noticed yet that the first one has stopped.
     stop(&mut cluster, second);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_follower_holds_nobody_up_and_catches_up() {
+async fn frozen_follower_does_not_block_writes_and_catches_up() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let frozen = other_than([leader, leader]);
     let client = client(&cluster, leader);
+
     cluster.members[frozen].freeze();
     let before = cluster.status(leader).await.unwrap();
     for key in 0..200u32 {
@@ -216,8 +236,13 @@ async fn a_frozen_follower_holds_nobody_up_and_catches_up() {
         let request = PutRequest { key: key.to_be_bytes().to_vec().into(), value, ..Default::default() };
         client.clone().put(request).await.unwrap();
     }
+
     cluster.members[frozen].go_on();
     cluster.caught_up(frozen).await;
     let after = cluster.status(leader).await.unwrap();
-    assert_eq!((after.leader, after.raft_term), (before.leader, before.raft_term), "it disturbed");
+    assert_eq!(
+        (after.leader, after.raft_term),
+        (before.leader, before.raft_term),
+        "the leader or term changed"
+    );
 }

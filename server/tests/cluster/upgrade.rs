@@ -42,9 +42,10 @@ async fn assert_equal_hashes(cluster: &Cluster) {
     for member in 0..cluster.members.len() {
         cluster.caught_up(member).await;
         let mut client = MaintenanceClient::new(channel(cluster, member));
-        let answer = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
-        hashes.push((answer.header.unwrap().revision, answer.hash, answer.compact_revision));
+        let response = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+        hashes.push((response.header.unwrap().revision, response.hash, response.compact_revision));
     }
+
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "members differ: {hashes:?}");
 }
 
@@ -63,11 +64,11 @@ fn wait_until_raised(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-async fn members_of_an_earlier_release_hold_the_same_state_until_all_are_upgraded() {
+async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
     let earlier = std::env::var_os("TENURE_EARLIER").map(PathBuf::from);
     let earlier = earlier.expect("TENURE_EARLIER must name the tenured of an earlier release");
     let mut cluster = Cluster::prepared(3, &[]);
-    let present = cluster.members[0].launch.program.clone();
+    let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone();
         member.begin();
@@ -78,11 +79,12 @@ async fn members_of_an_earlier_release_hold_the_same_state_until_all_are_upgrade
     for member in 0..3 {
         assert!(!raised(&cluster), "raised while a member was of the earlier release");
         cluster.members[member].stop();
-        cluster.members[member].launch.program = present.clone();
+        cluster.members[member].launch.program = current.clone();
         cluster.members[member].restart();
         write_through_all(&cluster, &format!("upgraded {member}")).await;
         assert_equal_hashes(&cluster).await;
     }
+
     tokio::task::block_in_place(|| wait_until_raised(&cluster));
     write_through_all(&cluster, "raised").await;
     assert_equal_hashes(&cluster).await;
@@ -105,7 +107,7 @@ async fn members_of_an_earlier_release_hold_the_same_state_until_all_are_upgrade
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_raises_its_feature_level_by_itself() {
+async fn new_cluster_raises_its_feature_level() {
     let cluster = Cluster::start(3);
     tokio::task::block_in_place(|| wait_until_raised(&cluster));
     write_through_all(&cluster, "raised").await;

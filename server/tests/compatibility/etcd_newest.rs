@@ -32,25 +32,27 @@ async fn delete(kv: &mut KvClient<Channel>, key: &str) -> i64 {
 async fn streamed(kv: &mut KvClient<Channel>, request: RangeRequest) -> Result<RangeResponse, Status> {
     let stream = kv.range_stream(request).await?.into_inner();
     let chunks: Vec<_> = stream.try_collect().await?;
-    let mut whole = RangeResponse::default();
+
+    let mut merged = RangeResponse::default();
     for chunk in chunks.into_iter().filter_map(|chunk| chunk.range_response) {
-        whole.kvs.extend(chunk.kvs);
-        whole.header = chunk.header.or(whole.header);
-        whole.count += chunk.count;
-        whole.more |= chunk.more;
+        merged.kvs.extend(chunk.kvs);
+        merged.header = chunk.header.or(merged.header);
+        merged.count += chunk.count;
+        merged.more |= chunk.more;
     }
-    Ok(whole)
+    Ok(merged)
 }
 
 /// Only ranges in the default order of keys can be streamed, including its explicit form. A sort
 /// target without a sort order has no effect.
 #[tokio::test]
-async fn a_range_is_streamed_in_each_order_that_etcd_streams() {
+async fn range_stream_supports_the_same_orders_as_etcd() {
     let server = Server::start();
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
     for (key, value) in [("a", "3"), ("b", "1"), ("c", "2"), ("a", "4"), ("d", "0")] {
         put(&mut kv, key, value).await;
     }
+
     let targets =
         [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
     for target in targets {
@@ -64,21 +66,26 @@ async fn a_range_is_streamed_in_each_order_that_etcd_streams() {
                     sort_target: target.into(),
                     ..Default::default()
                 };
-                let told = streamed(&mut kv, request.clone()).await;
-                let streams =
+                let actual = streamed(&mut kv, request.clone()).await;
+
+                let is_supported =
                     order == SortOrder::None || (order, target) == (SortOrder::Ascend, SortTarget::Key);
-                if streams {
-                    let told = told.unwrap();
-                    let whole = kv.range(request).await.unwrap().into_inner();
+                if is_supported {
+                    let actual = actual.unwrap();
+                    let expected = kv.range(request).await.unwrap().into_inner();
                     assert_eq!(
-                        (&told.kvs, told.more),
-                        (&whole.kvs, whole.more),
+                        (&actual.kvs, actual.more),
+                        (&expected.kvs, expected.more),
                         "{order:?} {target:?} {limit}"
                     );
                     // With a limit and a sort target, etcd counts from the last key sent.
-                    assert!(limit > 0 || told.count == whole.count, "{order:?} {target:?}");
+                    assert!(limit > 0 || actual.count == expected.count, "{order:?} {target:?}");
                 } else {
-                    assert_eq!(told.unwrap_err().code(), Code::Unimplemented, "{order:?} {target:?} {limit}");
+                    assert_eq!(
+                        actual.unwrap_err().code(),
+                        Code::Unimplemented,
+                        "{order:?} {target:?} {limit}"
+                    );
                 }
             }
         }
@@ -92,7 +99,7 @@ async fn hash(server: &Server, revision: i64) -> HashKvResponse {
 
 /// A hash recorded before a compaction remains comparable with a member's hash after it.
 #[tokio::test]
-async fn history_has_the_same_hash_before_and_after_its_physical_compaction() {
+async fn hash_is_unchanged_by_physical_compaction() {
     let cluster = Cluster::start(3);
     let mut kv = KvClient::connect(cluster.members[0].endpoint()).await.unwrap();
     let mut compactions = Vec::new();
@@ -100,6 +107,7 @@ async fn history_has_the_same_hash_before_and_after_its_physical_compaction() {
         for key in ["a", "b", "a", "c", "a"] {
             put(&mut kv, key, &format!("round {round}")).await;
         }
+
         // The compacted revision is a deletion in the first and the last round, and a put in the
         // second. In every round the deletion is followed by another change.
         let deleted = delete(&mut kv, "a").await;
@@ -109,6 +117,7 @@ async fn history_has_the_same_hash_before_and_after_its_physical_compaction() {
         });
         put(&mut kv, "e", "later").await;
     }
+
     for revision in compactions {
         let before = hash(&cluster.members[0], revision).await;
         kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
@@ -126,22 +135,23 @@ async fn history_has_the_same_hash_before_and_after_its_physical_compaction() {
 
 /// The TTL counts down from the grant on. Clients that requested 90 s expect to see less than that.
 #[tokio::test]
-async fn a_new_lease_has_less_left_than_it_was_granted() {
+async fn lease_ttl_counts_down_from_the_grant() {
     let server = Server::start();
     let mut leases = LeaseClient::connect(server.endpoint()).await.unwrap();
     for id in 1..=50 {
         leases.lease_grant(LeaseGrantRequest { ttl: 90, id }).await.unwrap();
         let request = LeaseTimeToLiveRequest { id, keys: false };
-        let left = leases.lease_time_to_live(request).await.unwrap().into_inner();
-        assert_eq!(left.granted_ttl, 90);
-        assert!((80..90).contains(&left.ttl), "{} s are left of a new lease of 90 s", left.ttl);
+        let info = leases.lease_time_to_live(request).await.unwrap().into_inner();
+        assert_eq!(info.granted_ttl, 90);
+        assert!((80..90).contains(&info.ttl), "{} s are left of a new lease of 90 s", info.ttl);
     }
+
     // A lease must not end early either.
-    let granted = std::time::Instant::now();
+    let granted_at = std::time::Instant::now();
     leases.lease_grant(LeaseGrantRequest { ttl: 2, id: 100 }).await.unwrap();
     let request = LeaseTimeToLiveRequest { id: 100, keys: false };
     while leases.lease_time_to_live(request).await.unwrap().into_inner().ttl >= 0 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(granted.elapsed() >= Duration::from_secs(2), "it ended after {:?}", granted.elapsed());
+    assert!(granted_at.elapsed() >= Duration::from_secs(2), "it ended after {:?}", granted_at.elapsed());
 }

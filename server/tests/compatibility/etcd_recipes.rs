@@ -87,19 +87,21 @@ impl Client {
     async fn line_of(&self, name: &str, length: usize) -> Vec<KeyValue> {
         let waiting = async {
             loop {
-                let line = self.line(name).await;
-                if line.len() == length {
-                    return line;
+                let queue = self.line(name).await;
+                if queue.len() == length {
+                    return queue;
                 }
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        tokio::time::timeout(BOUND, waiting).await.unwrap_or_else(|_| panic!("never {length} in line"))
+        tokio::time::timeout(BOUND, waiting)
+            .await
+            .unwrap_or_else(|_| panic!("the queue did not reach length {length}"))
     }
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(BOUND, future).await.expect("this should not have taken so long")
+    tokio::time::timeout(BOUND, future).await.expect("timed out")
 }
 
 fn etcdctl(server: &Server, arguments: &[&str]) -> Program {
@@ -108,7 +110,7 @@ fn etcdctl(server: &Server, arguments: &[&str]) -> Program {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_one_for_etcdctl_and_the_service() {
+async fn etcdctl_and_lock_service_share_one_queue() {
     let server = Server::start();
     let client = Client::connect(&server).await;
 
@@ -116,11 +118,12 @@ async fn a_lock_is_one_for_etcdctl_and_the_service() {
     assert!(holder.wait_for_lines(1, BOUND), "etcdctl has the lock");
     let lease = client.grant(0).await;
     let waiting = client.locking("l", lease);
-    let line = client.line_of("l", 2).await;
+    let queue = client.line_of("l", 2).await;
     assert!(!waiting.is_finished());
+
     holder.interrupt(BOUND);
     let held = within(waiting).await.unwrap().unwrap();
-    assert_eq!(held.key, line[1].key);
+    assert_eq!(held.key, queue[1].key);
     assert_eq!(held.key, format!("l/{lease:x}").as_bytes());
 
     let mut second = etcdctl(&server, &["lock", "l", "echo", "got it"]);
@@ -134,35 +137,37 @@ async fn a_lock_is_one_for_etcdctl_and_the_service() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_election_is_one_for_etcdctl_and_the_service() {
+async fn etcdctl_and_election_service_share_one_queue() {
     let server = Server::start();
     let client = Client::connect(&server).await;
-    let observing = client.election.clone().observe(LeaderRequest { name: "e".into() }).await;
-    let mut observing = observing.unwrap().into_inner();
-    let mut listening = etcdctl(&server, &["elect", "-l", "e"]);
+    let updates = client.election.clone().observe(LeaderRequest { name: "e".into() }).await;
+    let mut updates = updates.unwrap().into_inner();
+    let mut listener = etcdctl(&server, &["elect", "-l", "e"]);
 
     let lease = client.grant(0).await;
     let elected = client.campaign(lease, "ours").await.unwrap();
     let leader = elected.leader.unwrap();
     assert_eq!((leader.key.clone(), leader.lease), (format!("e/{lease:x}").into(), lease));
     let candidate = etcdctl(&server, &["elect", "e", "theirs"]);
-    let line = client.line_of("e", 2).await;
-    assert_eq!((leader.rev, line[0].key.clone()), (line[0].create_revision, leader.key.clone()));
+    let queue = client.line_of("e", 2).await;
+    assert_eq!((leader.rev, queue[0].key.clone()), (queue[0].create_revision, leader.key.clone()));
+
     let proclaim = ProclaimRequest { leader: Some(leader.clone()), value: "ours still".into() };
     client.election.clone().proclaim(proclaim).await.unwrap();
     client.resign(Some(leader.clone())).await.unwrap();
     // Repeating the call must not make the next leader resign.
     client.resign(Some(leader)).await.unwrap();
 
-    let mut told = Vec::new();
-    while told.len() < 3 {
-        let seen = within(observing.message()).await.unwrap().unwrap();
-        told.push(String::from_utf8(seen.kv.unwrap().value.to_vec()).unwrap());
+    let mut values = Vec::new();
+    while values.len() < 3 {
+        let update = within(updates.message()).await.unwrap().unwrap();
+        values.push(String::from_utf8(update.kv.unwrap().value.to_vec()).unwrap());
     }
-    assert_eq!(told, ["ours", "ours still", "theirs"]);
-    let now = client.election.clone().leader(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
-    assert_eq!(now.kv.unwrap().value, "theirs");
-    assert!(listening.wait_for_lines(2, BOUND), "etcdctl observes as well");
+    assert_eq!(values, ["ours", "ours still", "theirs"]);
+    let current =
+        client.election.clone().leader(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
+    assert_eq!(current.kv.unwrap().value, "theirs");
+    assert!(listener.wait_for_lines(2, BOUND), "etcdctl observes as well");
 
     let next = {
         let client = client.clone();
@@ -172,76 +177,83 @@ async fn an_election_is_one_for_etcdctl_and_the_service() {
     assert!(!next.is_finished());
     candidate.interrupt(BOUND);
     within(next).await.unwrap().unwrap();
-    drop(listening);
+    drop(listener);
 }
 
 /// A waiting caller whose lease ends gets an error at once. etcd 3.4 tells it that it holds the
 /// lock, and later versions return the error only once all callers before it have left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_loses_his_lease_while_waiting_is_told_so_at_once() {
+async fn waiter_fails_immediately_when_its_lease_is_revoked() {
     let server = Server::start();
     let client = Client::connect(&server).await;
     let first = client.grant(0).await;
     let second = client.grant(0).await;
     let third = client.grant(0).await;
+
     let held = client.lock("l", first).await.unwrap();
     let waiting = client.locking("l", second);
     client.line_of("l", 2).await;
-    let behind = client.locking("l", third);
+    let last_waiter = client.locking("l", third);
     client.line_of("l", 3).await;
+
     client.revoke(second).await;
-    let refused = within(waiting).await.unwrap().unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unknown, "mutex: session is expired"));
-    assert!(!behind.is_finished());
+    let error = within(waiting).await.unwrap().unwrap_err();
+    assert_eq!((error.code(), error.message()), (Code::Unknown, "mutex: session is expired"));
+    assert!(!last_waiter.is_finished());
+
     client.unlock(held.key).await.unwrap();
-    within(behind).await.unwrap().unwrap();
+    within(last_waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_caller_who_goes_away_leaves_no_entry() {
+async fn cancelled_lock_call_leaves_the_queue() {
     let server = Server::start();
     let client = Client::connect(&server).await;
     let first = client.grant(0).await;
     let second = client.grant(0).await;
     client.lock("l", first).await.unwrap();
+
     for lease in [second, 0] {
         let waiting = client.locking("l", lease);
         client.line_of("l", 2).await;
         waiting.abort();
         client.line_of("l", 1).await;
     }
+
     // Cancelling a repeated call must not remove the entry of the first one.
-    let again = client.locking("l", second);
-    let line = client.line_of("l", 2).await;
-    let repeat = client.locking("l", second);
+    let original = client.locking("l", second);
+    let queue = client.line_of("l", 2).await;
+    let duplicate = client.locking("l", second);
     // An entry that joins and leaves after the repeated call shows that the server has handled both
     // cancellations.
-    let behind = client.locking("l", client.grant(0).await);
+    let last_waiter = client.locking("l", client.grant(0).await);
     client.line_of("l", 3).await;
-    repeat.abort();
-    behind.abort();
-    assert_eq!(client.line_of("l", 2).await, line);
-    again.abort();
+    duplicate.abort();
+    last_waiter.abort();
+    assert_eq!(client.line_of("l", 2).await, queue);
+
+    original.abort();
     client.line_of("l", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_lease_the_lock_is_on_one_of_a_minute_named_by_its_key() {
+async fn lock_without_lease_gets_a_60_second_lease() {
     let server = Server::start();
     let client = Client::connect(&server).await;
     let held = client.lock("l", 0).await.unwrap();
+
     let text = String::from_utf8(held.key.to_vec()).unwrap();
     let lease = i64::from_str_radix(text.strip_prefix("l/").unwrap(), 16).unwrap();
     let request = LeaseTimeToLiveRequest { id: lease, keys: true };
-    let left = client.lease.clone().lease_time_to_live(request).await.unwrap().into_inner();
-    assert_eq!((left.granted_ttl, &left.keys[..]), (60, &[held.key][..]));
+    let info = client.lease.clone().lease_time_to_live(request).await.unwrap().into_inner();
+    assert_eq!((info.granted_ttl, &info.keys[..]), (60, &[held.key][..]));
 }
 
 /// Returns the errors for calls that a server must refuse.
 async fn refusals(client: &Client) -> Vec<(&'static str, Code, String)> {
-    let told = |what, status: Result<(), Status>| {
+    let describe = |case, status: Result<(), Status>| {
         let status = status.unwrap_err();
-        (what, status.code(), status.message().to_owned())
+        (case, status.code(), status.message().to_owned())
     };
     let stale = LeaderKey { name: "e".into(), key: "e/n".into(), rev: 3, lease: 9 };
     let proclaim = |leader| {
@@ -249,19 +261,20 @@ async fn refusals(client: &Client) -> Vec<(&'static str, Code, String)> {
         async move { client.election.clone().proclaim(request).await.map(drop) }
     };
     let leader = client.election.clone().leader(LeaderRequest { name: "e".into() }).await.map(drop);
+
     vec![
-        told("lock with an unknown lease", client.lock("l", 987).await.map(drop)),
-        told("campaign with an unknown lease", client.campaign(987, "v").await.map(drop)),
-        told("unlock nothing", client.unlock("".into()).await),
-        told("leader of nobody", leader),
-        told("proclaim without a leader", proclaim(None).await),
-        told("proclaim as nobody", proclaim(Some(stale)).await),
-        told("resign without a leader", client.resign(None).await),
+        describe("lock with an unknown lease", client.lock("l", 987).await.map(drop)),
+        describe("campaign with an unknown lease", client.campaign(987, "v").await.map(drop)),
+        describe("unlock with an empty key", client.unlock("".into()).await),
+        describe("leader of a vacant election", leader),
+        describe("proclaim without a leader", proclaim(None).await),
+        describe("proclaim with a stale key", proclaim(Some(stale)).await),
+        describe("resign without a leader", client.resign(None).await),
     ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_are_etcds_word_by_word() {
+async fn lock_and_election_errors_match_etcd() {
     let etcd = Server::start_program(NEW.server());
     let tenure = Server::start();
     let theirs = refusals(&Client::connect(&etcd).await).await;
@@ -270,7 +283,7 @@ async fn refusals_are_etcds_word_by_word() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_within_the_servers_own_keys_are_refused() {
+async fn reserved_lock_names_are_rejected() {
     let server = Server::start();
     let client = Client::connect(&server).await;
     for name in ["/_tenure", "/_tenure/lock/a"] {
@@ -282,29 +295,33 @@ async fn names_within_the_servers_own_keys_are_refused() {
 
 /// etcd needs 100 ms for each step of such a queue. The speed here is printed, not asserted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_line_of_256_moves_on_one_by_one() {
-    const LINE: usize = 256;
+async fn queue_of_256_waiters_drains() {
+    const WAITERS: usize = 256;
     let server = Server::start();
     let client = Client::connect(&server).await;
     let first = client.grant(0).await;
     let held = client.lock("l", first).await.unwrap();
+
     let mut waiting = Vec::new();
-    for _ in 1..LINE {
-        let (client, lease) = (client.clone(), client.grant(0).await);
+    for _ in 1..WAITERS {
+        let lease = client.grant(0).await;
+        let client = client.clone();
         waiting.push(tokio::spawn(async move {
             let held = client.lock("l", lease).await.unwrap();
             client.unlock(held.key.clone()).await.unwrap();
             held
         }));
     }
-    let line = client.line_of("l", LINE).await;
-    let began = Instant::now();
+    let queue = client.line_of("l", WAITERS).await;
+
+    let started = Instant::now();
     client.unlock(held.key).await.unwrap();
     for waiting in waiting {
         let held = within(waiting).await.unwrap();
-        assert!(line.iter().any(|kv| kv.key == held.key));
+        assert!(queue.iter().any(|kv| kv.key == held.key));
     }
-    let rate = (LINE - 1) as f64 / began.elapsed().as_secs_f64();
-    eprintln!("{LINE} in line moved on in {:?}: {rate:.0} a second", began.elapsed());
+
+    let rate = (WAITERS - 1) as f64 / started.elapsed().as_secs_f64();
+    eprintln!("a queue of {WAITERS} drained in {:?}: {rate:.0} per second", started.elapsed());
     assert!(client.line("l").await.is_empty());
 }

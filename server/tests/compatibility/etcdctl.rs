@@ -18,20 +18,20 @@ use script::Script;
 use tenure_harness::{Etcd, NEW, OLD, Program, Server};
 
 #[test]
-fn etcdctl_3_5_is_told_the_same_by_tenure_as_by_etcd() {
+fn etcdctl_3_5_output_matches_etcd() {
     compare(NEW, "session", include_str!("etcdctl/session.txt"));
 }
 
 #[test]
-fn etcdctl_3_4_is_told_the_same_by_tenure_as_by_etcd() {
+fn etcdctl_3_4_output_matches_etcd() {
     compare(OLD, "session", include_str!("etcdctl/session.txt"));
 }
 
 /// Runs etcdctl's own performance check, one minute at 150 puts per second. Every put must succeed,
-/// and the check must remove its keys. Its verdict on latency is printed but not judged, because it
-/// depends on the disk.
+/// and the check must remove its keys. Its verdict on latency is printed but not asserted, because
+/// it depends on the disk.
 #[test]
-#[ignore = "takes a minute; .ci/run asks for it"]
+#[ignore = "takes a minute; .ci/run runs it"]
 fn etcdctl_check_perf_ends_without_errors() {
     let server = Server::start();
     let endpoints = format!("--endpoints={}", server.endpoint());
@@ -39,6 +39,7 @@ fn etcdctl_check_perf_ends_without_errors() {
         let program = Program::start(&NEW.etcdctl(), &[&[endpoints.as_str()], arguments].concat());
         program.finish(Duration::from_secs(300))
     };
+
     let finished = etcdctl(&["check", "perf", "--load=s"]);
     // The text after the last percent sign of the progress bar.
     let verdict = finished.stdout.rsplit('%').next().unwrap_or_default();
@@ -46,8 +47,8 @@ fn etcdctl_check_perf_ends_without_errors() {
     assert!(verdict.contains("Stddev is"), "it did not finish: {verdict}{}", finished.stderr);
     assert!(!verdict.contains("error") && !verdict.contains("ERROR"), "{verdict}");
 
-    let left = etcdctl(&["get", "", "--from-key", "--keys-only"]);
-    assert_eq!((left.code(), left.stdout.trim()), (0, ""), "{}", left.stderr);
+    let remaining = etcdctl(&["get", "", "--from-key", "--keys-only"]);
+    assert_eq!((remaining.code(), remaining.stdout.trim()), (0, ""), "{}", remaining.stderr);
 }
 
 /// Runs the script with this client release against etcd 3.5 and the server under test, and
@@ -56,41 +57,46 @@ fn etcdctl_check_perf_ends_without_errors() {
 fn compare(client: Etcd, name: &str, text: &str) {
     let script = Script::parse(text);
     let differences = Differences::of(client);
-    let oracle = Server::start_program(NEW.server());
-    let expected = play(&script, &client.etcdctl(), &oracle);
-    drop(oracle);
-    let server = Server::start();
-    let heard = play(&script, &client.etcdctl(), &server);
+
+    // The sessions mostly wait, so they run in parallel.
+    let etcdctl = client.etcdctl();
+    let etcd = NEW.server();
+    let (expected, actual) = std::thread::scope(|scope| {
+        let oracle = scope.spawn(|| play(&script, &etcdctl, &Server::start_program(etcd)));
+        let actual = play(&script, &etcdctl, &Server::start());
+        (oracle.join().unwrap(), actual)
+    });
     keep(&expected, &format!("{name}-{}-etcd.txt", client.version));
-    keep(&heard, &format!("{name}-{}-tenure.txt", client.version));
+    keep(&actual, &format!("{name}-{}-tenure.txt", client.version));
 
     for step in &expected {
         assert!(
             !step.said.contains(MISSING),
-            "line {} expects too much of etcd: {}\n{}",
+            "line {} timed out against etcd: {}\n{}",
             step.line,
             step.command,
             step.said
         );
     }
-    let complaints: Vec<String> = expected
+
+    let mismatches: Vec<String> = expected
         .iter()
-        .zip(&heard)
+        .zip(&actual)
         .filter_map(|(etcd, tenure)| complain(&differences, etcd, tenure))
         .collect();
     eprintln!("{} steps compared with etcdctl {}", expected.len(), client.version);
     assert!(
-        complaints.is_empty(),
+        mismatches.is_empty(),
         "etcdctl {}: {} of {} steps are wrong\n\n{}",
         client.version,
-        complaints.len(),
+        mismatches.len(),
         expected.len(),
-        complaints.join("\n")
+        mismatches.join("\n")
     );
 }
 
-fn keep(heard: &[Heard], name: &str) {
-    let steps = heard.iter().map(|step| format!("> {}\n{}\n", step.command, step.said));
+fn keep(outputs: &[Heard], name: &str) {
+    let steps = outputs.iter().map(|step| format!("> {}\n{}\n", step.command, step.said));
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     std::fs::write(path, steps.collect::<String>()).expect("cargo made this directory");
 }
@@ -101,7 +107,7 @@ fn complain(differences: &Differences, etcd: &Heard, tenure: &Heard) -> Option<S
         (true, None) => None,
         (false, Some(difference)) if tenure.said.contains(&difference.says) => None,
         (true, Some(_)) => Some(format!(
-            "line {}: {}\n  no longer differs: strike it from differences.txt\n",
+            "line {}: {}\n  no longer differs: remove it from differences.txt\n",
             etcd.line, etcd.command
         )),
         (false, _) => Some(format!(

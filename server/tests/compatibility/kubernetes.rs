@@ -13,7 +13,7 @@ use tenure_grpc::etcdserverpb::watch_client::WatchClient;
 use tenure_harness::Cluster;
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request as Op;
-use tenure_proto::etcdserverpb::response_op::Response as Answer;
+use tenure_proto::etcdserverpb::response_op::Response as OpResponse;
 use tenure_proto::etcdserverpb::watch_request::RequestUnion;
 use tenure_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
@@ -85,7 +85,7 @@ impl ApiServer {
 
     /// Watches all pods after a revision, as the watch cache does.
     async fn watch(&self, after: i64) -> Watch {
-        let (requests, asked) = mpsc::unbounded_channel();
+        let (requests, receiver) = mpsc::unbounded_channel();
         let create = WatchCreateRequest {
             key: PODS.into(),
             range_end: end(PODS),
@@ -96,7 +96,8 @@ impl ApiServer {
         };
         let created = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         requests.send(created).unwrap();
-        let mut request = Request::new(UnboundedReceiverStream::new(asked));
+
+        let mut request = Request::new(UnboundedReceiverStream::new(receiver));
         request.metadata_mut().insert("hasleader", "true".parse().unwrap());
         let responses = WatchClient::new(self.channel.clone()).watch(request).await.unwrap().into_inner();
         Watch { requests, responses }
@@ -112,11 +113,12 @@ impl ApiServer {
             ..Default::default()
         };
         let unchanged = compare(COMPACT_REV_KEY, CompareTarget::Version, TargetUnion::Version(time));
-        let answer = self.txn(unchanged, Op::RequestPut(put), COMPACT_REV_KEY).await.unwrap();
-        let current = answer.header.unwrap().revision;
-        if !answer.succeeded {
-            return (found(&answer).unwrap().version, current);
+        let response = self.txn(unchanged, Op::RequestPut(put), COMPACT_REV_KEY).await.unwrap();
+        let current = response.header.unwrap().revision;
+        if !response.succeeded {
+            return (found(&response).unwrap().version, current);
         }
+
         if revision != 0 {
             self.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
         }
@@ -132,18 +134,18 @@ struct Watch {
 impl Watch {
     async fn next(&mut self) -> WatchResponse {
         let next = tokio::time::timeout(ANSWER_BOUND, self.responses.message());
-        next.await.expect("the watch says nothing").unwrap().expect("the watch has ended")
+        next.await.expect("the watch timed out").unwrap().expect("the watch has ended")
     }
 
     /// Requests progress notifications until the watch has reached `revision`, as a consistent read
     /// from the cache does.
     async fn wait_for_progress(&mut self, revision: i64) {
         loop {
-            let ask = RequestUnion::ProgressRequest(WatchProgressRequest {});
-            self.requests.send(WatchRequest { request_union: Some(ask) }).unwrap();
-            let told = self.next().await;
-            assert!(told.events.is_empty() && !told.canceled, "{told:?}");
-            if told.header.unwrap().revision >= revision {
+            let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+            self.requests.send(WatchRequest { request_union: Some(request) }).unwrap();
+            let response = self.next().await;
+            assert!(response.events.is_empty() && !response.canceled, "{response:?}");
+            if response.header.unwrap().revision >= revision {
                 return;
             }
         }
@@ -165,10 +167,10 @@ fn mod_revision(key: &str, expected: i64) -> Compare {
 }
 
 /// Returns the object that the transaction's else branch read.
-fn found(answer: &TxnResponse) -> Option<&KeyValue> {
-    match answer.responses[0].response.as_ref().unwrap() {
-        Answer::ResponseRange(range) => range.kvs.first(),
-        other => panic!("not the answer of a get: {other:?}"),
+fn found(response: &TxnResponse) -> Option<&KeyValue> {
+    match response.responses[0].response.as_ref().unwrap() {
+        OpResponse::ResponseRange(range) => range.kvs.first(),
+        other => panic!("expected a range response, got {other:?}"),
     }
 }
 
@@ -191,7 +193,7 @@ async fn create_pods(api: &ApiServer, count: usize) -> i64 {
 }
 
 #[tokio::test]
-async fn objects_are_written_only_at_the_revision_that_was_read() {
+async fn optimistic_writes_require_the_current_revision() {
     let mut cluster = Cluster::start(3);
     let api = ApiServer::connect(&cluster);
     let created = api.put(&pod(1), "new", 0, 0).await.unwrap().header.unwrap().revision;
@@ -206,10 +208,10 @@ async fn objects_are_written_only_at_the_revision_that_was_read() {
     // happened. The API server does the same.
     let updated = loop {
         match api.put(&pod(1), "updated", created, 0).await {
-            Ok(answer) if answer.succeeded => break answer.header.unwrap().revision,
-            Ok(answer) => {
-                let kv = found(&answer).unwrap();
-                assert_eq!(kv.value, "updated", "nobody else writes");
+            Ok(response) if response.succeeded => break response.header.unwrap().revision,
+            Ok(response) => {
+                let kv = found(&response).unwrap();
+                assert_eq!(kv.value, "updated", "there is no other writer");
                 break kv.mod_revision;
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -221,8 +223,8 @@ async fn objects_are_written_only_at_the_revision_that_was_read() {
     let stale = api.delete(&pod(1), created).await.unwrap();
     assert_eq!((stale.succeeded, found(&stale).unwrap().mod_revision), (false, updated));
     assert!(api.delete(&pod(1), updated).await.unwrap().succeeded);
-    let gone = api.delete(&pod(1), updated).await.unwrap();
-    assert_eq!((gone.succeeded, found(&gone)), (false, None));
+    let absent = api.delete(&pod(1), updated).await.unwrap();
+    assert_eq!((absent.succeeded, found(&absent)), (false, None));
 }
 
 #[tokio::test]
@@ -240,7 +242,7 @@ async fn lists_are_paged_at_one_revision_counted_and_streamed() {
     loop {
         let next = [&pods.last().unwrap().key[..], b"\0"].concat();
         let page = api.list(&next, 10, revision).await.unwrap();
-        assert_eq!(page.count, 25 - pods.len() as i64, "what remains");
+        assert_eq!(page.count, 25 - pods.len() as i64, "the count covers the remaining keys");
         pods.extend(page.kvs);
         if !page.more {
             break;
@@ -258,7 +260,7 @@ async fn lists_are_paged_at_one_revision_counted_and_streamed() {
 }
 
 #[tokio::test]
-async fn the_watch_cache_is_told_of_changes_and_of_progress() {
+async fn watch_cache_receives_changes_and_progress() {
     let cluster = Cluster::start(3);
     let api = ApiServer::connect(&cluster);
     let listed = api.list(PODS.as_bytes(), 0, 0).await.unwrap().header.unwrap().revision;
@@ -272,14 +274,15 @@ async fn the_watch_cache_is_told_of_changes_and_of_progress() {
     while events.len() < 3 {
         events.extend(watch.next().await.events);
     }
-    let told = |number: usize| {
+
+    let summary = |number: usize| {
         let event: &tenure_proto::mvccpb::Event = &events[number];
         let before = event.prev_kv.as_ref().map(|kv| kv.value.clone());
         (event.r#type(), event.kv.as_ref().unwrap().mod_revision, before)
     };
-    assert_eq!(told(0), (EventType::Put, created, None));
-    assert_eq!(told(1), (EventType::Put, updated, Some("new".into())));
-    assert_eq!(told(2), (EventType::Delete, updated + 1, Some("updated".into())));
+    assert_eq!(summary(0), (EventType::Put, created, None));
+    assert_eq!(summary(1), (EventType::Put, updated, Some("new".into())));
+    assert_eq!(summary(2), (EventType::Delete, updated + 1, Some("updated".into())));
 
     // A write to another resource increases the revision. The cache requests progress until it
     // knows that it has missed nothing up to there.
@@ -293,36 +296,37 @@ async fn the_watch_cache_is_told_of_changes_and_of_progress() {
 }
 
 #[tokio::test]
-async fn api_servers_agree_on_compaction_by_the_version_of_a_key() {
+async fn api_servers_coordinate_compaction_by_key_version() {
     let cluster = Cluster::start(3);
-    let one = ApiServer::connect(&cluster);
-    let other = ApiServer::connect(&cluster);
-    let (time, revision) = one.compact(0, 0).await;
+    let first = ApiServer::connect(&cluster);
+    let second = ApiServer::connect(&cluster);
+    let (time, revision) = first.compact(0, 0).await;
     assert_eq!(time, 1, "the first round compacts nothing");
-    let (others_time, _) = other.compact(0, 0).await;
-    assert_eq!(others_time, 1, "it learns the time of the one who was first");
+    let (second_time, _) = second.compact(0, 0).await;
+    assert_eq!(second_time, 1, "the second server learns the time of the first");
 
-    let newest = create_pods(&one, 5).await;
-    let (time, _) = one.compact(time, revision).await;
+    let newest = create_pods(&first, 5).await;
+    let (time, _) = first.compact(time, revision).await;
     assert_eq!(time, 2);
-    assert_eq!(other.compact(others_time, revision).await.0, 2, "it was too late, and does nothing");
-    one.compact(time, newest).await;
+    assert_eq!(second.compact(second_time, revision).await.0, 2, "it was too late, and does nothing");
+    first.compact(time, newest).await;
 
-    let gone = one.list(PODS.as_bytes(), 2, revision).await.unwrap_err();
-    assert_eq!(gone.code(), Code::OutOfRange);
-    assert_eq!(gone.message(), "etcdserver: mvcc: required revision has been compacted");
-    assert_eq!(one.list(PODS.as_bytes(), 2, newest).await.unwrap().count, 5);
+    let error = first.list(PODS.as_bytes(), 2, revision).await.unwrap_err();
+    assert_eq!(error.code(), Code::OutOfRange);
+    assert_eq!(error.message(), "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(first.list(PODS.as_bytes(), 2, newest).await.unwrap().count, 5);
+
     for member in 0..3 {
         cluster.caught_up(member).await;
     }
-    let mut late = one.watch(revision).await;
-    let told = loop {
-        let told = late.next().await;
-        if !told.created || told.canceled {
-            break told;
+    let mut late = first.watch(revision).await;
+    let response = loop {
+        let response = late.next().await;
+        if !response.created || response.canceled {
+            break response;
         }
     };
-    assert_eq!((told.canceled, told.compact_revision), (true, newest));
+    assert_eq!((response.canceled, response.compact_revision), (true, newest));
 }
 
 /// Events of the same minute share a lease and are deleted with it.
@@ -333,10 +337,12 @@ async fn events_share_a_lease() {
     let mut leases = LeaseClient::new(api.channel.clone());
     let grant = LeaseGrantRequest { ttl: 3_660, id: 0 };
     let lease = leases.lease_grant(grant).await.unwrap().into_inner().id;
+
     for number in 0..10 {
         assert!(api.put(&pod(number), "event", 0, lease).await.unwrap().succeeded);
     }
     assert_eq!(api.count().await, 10);
+
     leases.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap();
     assert_eq!(api.count().await, 0);
 }

@@ -34,31 +34,32 @@ const AT_ONCE: usize = 6;
 const ANSWER_BOUND: Duration = Duration::from_secs(60);
 
 #[test]
-fn etcd_says_what_the_golden_scripts_say() {
+fn etcd_matches_golden_scripts() {
     let differences = Differences::read(&root().join("differences.md"));
     put_to(&NEW.server(), differences);
 }
 
 #[test]
-fn our_server_says_what_the_golden_scripts_say() {
+fn tenure_matches_golden_scripts() {
     put_to(&Launch::program_under_test(), Differences::default());
 }
 
 fn put_to(program: &Path, mut differences: Differences) {
-    let askable = |(name, text): &(String, String)| !turns_by_hand(text) && differences.can_ask(name);
-    let asked: Vec<_> = scripts(&root()).into_iter().filter(askable).collect();
-    assert!(asked.len() > 200, "only {} scripts to ask {}", asked.len(), program.display());
+    let is_runnable = |(name, text): &(String, String)| !turns_by_hand(text) && differences.can_ask(name);
+    let runnable: Vec<_> = scripts(&root()).into_iter().filter(is_runnable).collect();
+    assert!(runnable.len() > 200, "only {} scripts can run against {}", runnable.len(), program.display());
 
-    let mut wrong = Vec::new();
-    for ((name, golden), answer) in at_once(&asked, |runtime, (_, golden)| ask(runtime, program, golden)) {
-        match answer {
-            Ok(answer) => wrong.extend(differences.judge(name, golden, &answer)),
-            Err(error) => wrong.push(format!("{name} could not be asked: {error}")),
+    let mut failures = Vec::new();
+    for ((name, golden), output) in at_once(&runnable, |runtime, (_, golden)| ask(runtime, program, golden)) {
+        match output {
+            Ok(output) => failures.extend(differences.judge(name, golden, &output)),
+            Err(error) => failures.push(format!("{name} failed to run: {error}")),
         }
     }
-    wrong.extend(differences.unasked());
-    wrong.sort();
-    assert!(wrong.is_empty(), "of {} scripts:\n\n{}", asked.len(), wrong.join("\n\n"));
+
+    failures.extend(differences.unasked());
+    failures.sort();
+    assert!(failures.is_empty(), "of {} scripts:\n\n{}", runnable.len(), failures.join("\n\n"));
 }
 
 fn root() -> PathBuf {
@@ -84,22 +85,23 @@ fn ask(runtime: &Runtime, program: &Path, golden: &str) -> std::io::Result<Strin
 }
 
 /// Calls `work` for each item, several at once.
-fn at_once<T: Sync, A: Send>(all: &[T], work: impl Fn(&Runtime, &T) -> A + Sync) -> Vec<(&T, A)> {
+fn at_once<T: Sync, A: Send>(items: &[T], work: impl Fn(&Runtime, &T) -> A + Sync) -> Vec<(&T, A)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let waiting = Mutex::new(all.iter());
-    let done = Mutex::new(Vec::new());
+    let pending = Mutex::new(items.iter());
+    let results = Mutex::new(Vec::new());
+
     std::thread::scope(|scope| {
         for _ in 0..AT_ONCE {
             scope.spawn(|| {
                 loop {
                     // A separate statement, so that the lock is not held during the work.
-                    let next = waiting.lock().unwrap().next();
+                    let next = pending.lock().unwrap().next();
                     let Some(next) = next else { return };
-                    let answer = work(&runtime, next);
-                    done.lock().unwrap().push((next, answer));
+                    let result = work(&runtime, next);
+                    results.lock().unwrap().push((next, result));
                 }
             });
         }
     });
-    done.into_inner().unwrap()
+    results.into_inner().unwrap()
 }

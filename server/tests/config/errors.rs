@@ -34,13 +34,14 @@ fn run_with(launch: &Launch, flag: &str, value: &str) -> Finished {
 #[track_caller]
 fn refused(finished: &Finished, mentions: &[&str]) {
     let stderr = &finished.stderr;
-    assert!(!finished.endless, "it neither started to serve nor gave up:\n{stderr}");
+    assert!(!finished.endless, "the server did not exit:\n{stderr}");
     assert!(
         finished.status.code().is_some_and(|code| code != 0),
         "ended with {}:\n{stderr}",
         finished.status
     );
     assert!(!stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"), "a panic:\n{stderr}");
+
     let message = stderr.lines().last().unwrap_or_else(|| panic!("nothing on standard error"));
     for mention in mentions {
         assert!(message.contains(mention), "the message should mention '{mention}':\n{stderr}");
@@ -48,7 +49,7 @@ fn refused(finished: &Finished, mentions: &[&str]) {
 }
 
 #[test]
-fn an_unknown_flag() {
+fn unknown_flag_is_rejected() {
     let (_home, launch) = sound();
     let finished = run_with(&launch, "--no-such-flag", "1");
     refused(&finished, &["--no-such-flag", "--help"]);
@@ -56,7 +57,7 @@ fn an_unknown_flag() {
 }
 
 #[test]
-fn a_flag_with_a_value_that_is_none() {
+fn invalid_flag_value_is_rejected() {
     let (_home, launch) = sound();
     let finished = run_with(&launch, "--heartbeat-interval", "soon");
     refused(&finished, &["heartbeat-interval", "soon"]);
@@ -64,7 +65,7 @@ fn a_flag_with_a_value_that_is_none() {
 }
 
 #[test]
-fn a_url_that_is_none() {
+fn invalid_listen_url_is_rejected() {
     let (_home, launch) = sound();
     refused(&run_with(&launch, "--listen-client-urls", "127.0.0.1"), &["listen-client-urls", "127.0.0.1"]);
     refused(&run_with(&launch, "--listen-peer-urls", "ftp://127.0.0.1:1"), &["listen-peer-urls", "ftp"]);
@@ -75,32 +76,32 @@ fn a_url_that_is_none() {
 }
 
 #[test]
-fn a_name_that_the_initial_cluster_does_not_have() {
+fn name_missing_from_initial_cluster_is_rejected() {
     let (_home, launch) = sound();
     refused(&run_with(&launch, "--name", "stranger"), &["stranger", "initial-cluster"]);
 }
 
 #[test]
-fn a_cluster_to_join_where_there_is_none() {
+fn joining_a_nonexistent_cluster_fails() {
     let (_home, launch) = sound();
     refused(&run_with(&launch, "--initial-cluster-state", "existing"), &["cluster info from peer urls"]);
 }
 
 #[test]
-fn an_election_timeout_below_five_heartbeats() {
+fn election_timeout_below_five_heartbeats_is_rejected() {
     let (_home, launch) = sound();
     refused(&run_with(&launch, "--election-timeout", "400"), &["election-timeout", "400"]);
 }
 
 #[test]
-fn a_client_port_in_use() {
+fn client_port_in_use_is_reported() {
     let (_home, launch) = sound();
     let _taken = TcpListener::bind(("127.0.0.1", launch.client_port)).unwrap();
     refused(&run(&launch), &["listen-client-urls", &format!("127.0.0.1:{}", launch.client_port)]);
 }
 
 #[test]
-fn a_peer_port_in_use() {
+fn peer_port_in_use_is_reported() {
     let (_home, launch) = sound();
     let _taken = TcpListener::bind(("127.0.0.1", launch.peer_port)).unwrap();
     refused(&run(&launch), &["listen-peer-urls", &format!("127.0.0.1:{}", launch.peer_port)]);
@@ -108,10 +109,11 @@ fn a_peer_port_in_use() {
 
 /// etcd waits forever for the lock. Tenure says that another process has it.
 #[test]
-fn a_data_directory_that_another_process_has_open() {
+fn locked_data_dir_is_rejected() {
     let mut first = Server::start();
     let (_home, mut second) = sound();
     second.data_dir = first.launch.data_dir.clone();
+
     refused(&run(&second), &[second.data_dir.to_str().unwrap(), "another process"]);
     assert!(first.is_running(), "the refused server disturbed the first one");
     first.stop();
@@ -119,7 +121,7 @@ fn a_data_directory_that_another_process_has_open() {
 }
 
 #[test]
-fn a_data_directory_that_is_a_file() {
+fn file_as_data_dir_is_rejected() {
     let (_home, launch) = sound();
     std::fs::write(&launch.data_dir, "not a directory").unwrap();
     refused(&run(&launch), &[launch.data_dir.to_str().unwrap()]);
@@ -127,7 +129,7 @@ fn a_data_directory_that_is_a_file() {
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_made() {
+fn failure_to_create_data_dir_is_reported() {
     let (home, mut launch) = sound();
     let file = home.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -137,22 +139,27 @@ fn a_data_directory_that_cannot_be_made() {
 
 /// The storage library needs a working directory, even if the data directory is elsewhere.
 #[test]
-fn a_working_directory_that_is_gone() {
+fn deleted_working_directory_is_reported() {
     let (home, launch) = sound();
-    let gone = home.path().join("gone");
-    let script = format!("mkdir {0} && cd {0} && rmdir {0} && exec \"$@\"", gone.display());
+    let deleted_dir = home.path().join("gone");
+    let script = format!("mkdir {0} && cd {0} && rmdir {0} && exec \"$@\"", deleted_dir.display());
     let mut arguments = vec!["-c".to_owned(), script, "sh".to_owned(), launch.program.display().to_string()];
     arguments.extend(launch.arguments());
-    refused(&Program::start(Path::new("sh"), &arguments).finish(BOUND), &["working directory is gone"]);
+
+    refused(
+        &Program::start(Path::new("sh"), &arguments).finish(BOUND),
+        &["cannot access the working directory"],
+    );
 }
 
 /// A data directory of etcd must neither be treated as empty nor be changed, because it holds data.
 #[test]
-fn a_data_directory_of_etcd() {
+fn etcd_data_dir_is_rejected_and_left_unchanged() {
     let (_home, launch) = sound();
     let snapshots = launch.data_dir.join("member/snap");
     std::fs::create_dir_all(&snapshots).unwrap();
     std::fs::write(snapshots.join("db"), "somebody's data").unwrap();
+
     refused(&run(&launch), &[launch.data_dir.to_str().unwrap(), "etcd"]);
     assert_eq!(entries(&launch.data_dir), ["member"]);
     assert_eq!(std::fs::read_to_string(snapshots.join("db")).unwrap(), "somebody's data");
@@ -160,11 +167,12 @@ fn a_data_directory_of_etcd() {
 
 /// Other files in the directory, such as `lost+found` or an operator's notes, stay unchanged.
 #[test]
-fn what_else_is_in_the_data_directory_is_left_alone() {
+fn unrelated_files_in_data_dir_are_preserved() {
     let (home, launch) = sound();
     let note = launch.data_dir.join("note.txt");
     std::fs::create_dir_all(&launch.data_dir).unwrap();
     std::fs::write(&note, "disk replaced in May").unwrap();
+
     let mut server = Server::start_as(launch, home);
     server.kill();
     server.restart();
@@ -174,20 +182,20 @@ fn what_else_is_in_the_data_directory_is_left_alone() {
 /// Flags about the initial cluster are ignored once the directory has data. A token that
 /// contradicts the directory is still refused, because it indicates a mix-up.
 #[test]
-fn a_data_directory_of_another_cluster() {
+fn data_dir_of_another_cluster_is_rejected() {
     let mut first = Server::start();
     first.stop();
     let mut launch = first.launch.clone();
     launch.extra.extend(["--initial-cluster-token", "another"].map(str::to_owned));
+
     refused(&run(&launch), &[launch.data_dir.to_str().unwrap(), "another"]);
     first.restart();
 }
 
 #[test]
-fn a_certificate_that_cannot_be_read() {
-    let (home, launch) = sound();
+fn unreadable_certificate_is_reported() {
+    let (home, mut launch) = sound();
     let missing = home.path().join("missing.pem");
-    let mut launch = launch;
     let url = format!("https://127.0.0.1:{}", launch.client_port);
     let missing = missing.to_str().unwrap();
     for (flag, value) in [
@@ -198,11 +206,12 @@ fn a_certificate_that_cannot_be_read() {
     ] {
         launch.extra.extend([flag.to_owned(), value.to_owned()]);
     }
+
     refused(&run(&launch), &[missing]);
 }
 
 #[test]
-fn a_configuration_file_that_is_not_there() {
+fn missing_config_file_is_reported() {
     let (home, launch) = sound();
     let missing = home.path().join("missing.yaml");
     let missing = missing.to_str().unwrap();

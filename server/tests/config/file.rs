@@ -92,8 +92,9 @@ fn check(line: &str, file: &str) -> Report {
 }
 
 #[test]
-fn etcds_file_is_read_as_etcd_reads_it() {
+fn etcd_sample_file_is_parsed() {
     let (config, warnings) = run(ETCDS);
+
     assert_eq!((config.name.as_str(), config.data_dir.as_path()), ("infra1", Path::new("/var/lib/etcd")));
     assert_eq!(config.wal_dir, None);
     assert_eq!(config.raft.heartbeat_interval, Duration::from_millis(200));
@@ -108,6 +109,7 @@ fn etcds_file_is_read_as_etcd_reads_it() {
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
     assert_eq!(config.corrupt_check_time, Duration::from_secs(5400));
     assert_eq!(config.log.outputs, [Output::Stderr, Output::File("/var/log/etcd.log".into())]);
+
     let unused = ["max-snapshots", "max-wals", "enable-pprof"];
     for key in unused {
         let warned = warnings.iter().any(|warning| warning.starts_with("t.yml:") && warning.contains(key));
@@ -116,37 +118,39 @@ fn etcds_file_is_read_as_etcd_reads_it() {
 }
 
 #[test]
-fn beside_a_file_nothing_counts_and_that_is_said() {
+fn config_file_overrides_flags_and_env_with_a_warning() {
     let environment = [("ETCD_DATA_DIR", "d"), ("TENURE_NAME", ""), ("ETCD_VERSION", "v3")];
     let (config, warnings) =
         run_beside("--name f --config-file t.yml --pre-vote=false", &environment, "log-level: warn");
+
     assert_eq!((config.name.as_str(), config.raft.pre_vote), ("default", true));
     assert_eq!(config.data_dir, Path::new("default.etcd"));
-    let expected = "settings are read from t.yml alone, as etcd does with a configuration file; not used: \
+    let expected = "as in etcd, settings are read only from the configuration file t.yml; not used: \
                     --name, --pre-vote, ETCD_DATA_DIR";
     assert_eq!(warnings, [expected]);
 }
 
 #[test]
-fn the_environment_names_a_file_too() {
+fn config_file_can_be_set_by_environment() {
     for variable in ["ETCD_CONFIG_FILE", "TENURE_CONFIG_FILE"] {
         let (config, warnings) = run_beside("", &[(variable, "t.yml")], "name: y");
         assert_eq!(config.name, "y");
         assert!(warnings.is_empty(), "{warnings:?}");
     }
+
     let both = [("ETCD_CONFIG_FILE", "other.yml")];
     assert_eq!(run_beside("--config-file t.yml", &both, "name: y").0.name, "y");
 }
 
 #[test]
-fn a_silent_address_is_told_as_etcd_tells_it() {
+fn default_advertise_url_causes_a_warning() {
     let (config, warnings) = run("listen-client-urls: http://10.0.0.1:2379");
     assert_eq!(config.advertise_client_urls[0].as_str(), "http://localhost:2379");
-    assert!(warnings[0].contains("clients are told http://localhost:2379"), "{warnings:?}");
+    assert!(warnings[0].contains("advertising http://localhost:2379"), "{warnings:?}");
 }
 
 #[test]
-fn refusals_name_file_line_and_key() {
+fn errors_name_file_line_and_key() {
     let cases = [
         (
             "name: a\nhartbeat-interval: 1\n",
@@ -156,17 +160,17 @@ fn refusals_name_file_line_and_key() {
         (
             "name: a\n\nheartbeat-interval: fast\n",
             2,
-            "t.yml:3: invalid value \"fast\" for heartbeat-interval: write a number of milliseconds, for example 100",
+            "t.yml:3: invalid value \"fast\" for heartbeat-interval: expected a number of milliseconds such as 100",
         ),
         (
             "peer-transport-security:\n  auto-tls: maybe\n",
             2,
-            "t.yml:2: invalid value \"maybe\" for peer-transport-security.auto-tls: it must be true or false",
+            "t.yml:2: invalid value \"maybe\" for peer-transport-security.auto-tls: expected true or false",
         ),
         (
             "grpc-keepalive-timeout: -5\n",
             2,
-            "t.yml:1: invalid value \"-5\" for grpc-keepalive-timeout: a duration here cannot be negative",
+            "t.yml:1: invalid value \"-5\" for grpc-keepalive-timeout: the duration must not be negative",
         ),
         ("config-file: other.yml\n", 2, "t.yml:1: unknown key config-file; keys are the names of flags"),
         ("version: true\n", 2, "t.yml:1: unknown key version; keys are the names of flags"),
@@ -178,29 +182,33 @@ fn refusals_name_file_line_and_key() {
         (
             "nam: a\nname: [b]\n",
             2,
-            "t.yml:1: unknown key nam; did you mean name?; 1 more: 'tenured config check' with the same flags says all",
+            "t.yml:1: unknown key nam; did you mean name?; 1 more: run 'tenured config check' with the same flags to list all errors",
         ),
     ];
+
     for (file, code, expected) in cases {
         assert_eq!(refusal(file), (code, expected.to_owned()), "{file}");
     }
 }
 
 #[test]
-fn what_is_no_configuration_is_refused_by_name() {
-    let refused = |bytes: Vec<u8>| {
+fn binary_or_oversized_file_is_rejected() {
+    let error_for = |bytes: Vec<u8>| {
         let arguments = ["--config-file", "t.yml"].map(OsString::from);
         config::read_with_files(arguments, [], &|_| Ok(bytes.clone())).unwrap_err().to_string()
     };
-    assert!(refused(vec![0xff, 0xfe]).contains("t.yml: it is not UTF-8"));
-    assert!(refused(vec![b'#'; (1 << 20) + 1]).contains("1048577 bytes, 1048576 at the most"));
+    assert!(error_for(vec![0xff, 0xfe]).contains("t.yml: the file is not UTF-8"));
+    assert!(
+        error_for(vec![b'#'; (1 << 20) + 1]).contains("1048577 bytes, which exceeds the limit of 1048576")
+    );
 }
 
 /// Editors on Windows write a byte-order mark, or save the file as UTF-16.
 #[test]
-fn a_file_is_read_in_the_encodings_that_editors_save() {
+fn utf8_with_bom_and_utf16_files_are_accepted() {
     let utf16 =
         |bytes: fn(u16) -> [u8; 2]| "\u{feff}name: y\r\n".encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+
     for bytes in [
         "\u{feff}name: y\r\n".as_bytes().to_vec(),
         "\u{feff}{\"name\": \"y\"}".as_bytes().to_vec(),
@@ -216,40 +224,43 @@ fn a_file_is_read_in_the_encodings_that_editors_save() {
 }
 
 #[test]
-fn a_file_that_sets_nothing_is_not_taken_for_all_defaults_in_silence() {
-    for nothing in ["", "# name: a\n", "---\n", "{}", "name:\n"] {
-        let (config, warnings) = run(nothing);
+fn empty_config_file_causes_a_warning() {
+    for empty in ["", "# name: a\n", "---\n", "{}", "name:\n"] {
+        let (config, warnings) = run(empty);
         assert_eq!(config.name, "default");
         assert!(
             warnings.iter().any(|warning| warning.contains("t.yml sets nothing")),
-            "{nothing:?}: {warnings:?}"
+            "{empty:?}: {warnings:?}"
         );
     }
 }
 
 /// Templates and other programs write numbers and booleans in different notations.
 #[test]
-fn numbers_and_booleans_have_all_of_yamls_spellings() {
+fn yaml_number_and_boolean_notations_are_accepted() {
     let (config, warnings) = run(
         "quota-backend-bytes: 8.589934592e+09\nmax-request-bytes: \"1.572864e+06\"\n\
                                   snapshot-count: 1e+04\nmax-txn-ops: 256.0\ncorrupt-check-time: 6e+11\n\
                                   auto-compaction-retention: 1e+00\npre-vote: 'no'\nstrict-reconfig-check: FALSE\n",
     );
+
     assert!(warnings.is_empty(), "{warnings:?}");
     assert_eq!((config.limits.quota_bytes, config.limits.request_bytes_max), (Some(8 << 30), 1_572_864));
     assert_eq!((config.raft.snapshot_count, config.limits.txn_ops_max), (10_000, 256));
     assert_eq!(config.corrupt_check_time, Duration::from_secs(600));
     assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_secs(3600)));
     assert!(!config.raft.pre_vote && !config.membership.strict_reconfig_check);
-    let refused = refusal("max-txn-ops: 256.5\n");
-    assert!(refused.0 == 2 && refused.1.contains("whole number"), "{refused:?}");
+
+    let error = refusal("max-txn-ops: 256.5\n");
+    assert!(error.0 == 2 && error.1.contains("whole number"), "{error:?}");
 }
 
 #[test]
-fn a_check_says_what_would_be_used_and_from_where() {
+fn config_check_prints_values_and_their_sources() {
     let report = check("config check t.yml", ETCDS);
     assert_eq!(report.exit_code, 0, "{report:?}");
     assert!(report.remarks.iter().all(|remark| remark.starts_with("warning: ")), "{report:?}");
+
     let line = |key: &str| {
         let found = report.settings.lines().find(|line| line.starts_with(&format!("{key}: ")));
         found
@@ -265,11 +276,12 @@ fn a_check_says_what_would_be_used_and_from_where() {
 }
 
 #[test]
-fn what_a_check_prints_is_a_file_that_means_the_same() {
+fn config_check_output_is_an_equivalent_config_file() {
     let first = check("config check t.yml", ETCDS).settings;
     let (config, warnings) = run(&first);
     assert!(warnings.is_empty(), "{warnings:?}");
     assert_eq!(format!("{config:?}"), format!("{:?}", run(ETCDS).0));
+
     let values = |text: &str| -> Vec<String> {
         text.lines().map(|line| line.split(" # ").next().unwrap().trim_end().to_owned()).collect()
     };
@@ -277,9 +289,10 @@ fn what_a_check_prints_is_a_file_that_means_the_same() {
 }
 
 #[test]
-fn a_check_takes_flags_as_well() {
+fn config_check_accepts_flags() {
     let report = check("config check --name x --quota-backend-bytes=2GiB -pre-vote=false", "");
     assert_eq!((report.exit_code, report.remarks.as_slice()), (0, &[] as &[String]));
+
     for (key, value, origin) in [
         ("name", "x", "--name"),
         ("data-dir", "x.etcd", "default"),
@@ -292,11 +305,12 @@ fn a_check_takes_flags_as_well() {
 }
 
 #[test]
-fn a_check_finds_every_error_at_once() {
+fn config_check_reports_all_errors() {
     let file = "nme: a\nheartbeat-interval: x\nname: ''\nlogger: capnslog\nclient-transport-security: {auto-tls: c}\n\
                 auto-compaction-mode: never\nmax-txn-ops: 0\n";
     let report = check("config check t.yml", file);
     assert_eq!((report.exit_code, report.settings.as_str()), (2, ""));
+
     let expected = [
         "error: t.yml:1: unknown key nme; did you mean name?",
         "error: t.yml:5: invalid value \"c\" for client-transport-security.auto-tls",
@@ -309,18 +323,20 @@ fn a_check_finds_every_error_at_once() {
     for (remark, expected) in report.remarks.iter().zip(expected) {
         assert!(remark.starts_with(expected), "{remark}");
     }
-    let together = check("config check --name= --logger foo --auto-compaction-mode never --log-level x", "");
-    assert_eq!((together.exit_code, together.remarks.len()), (1, 4), "{together:?}");
+
+    let several = check("config check --name= --logger foo --auto-compaction-mode never --log-level x", "");
+    assert_eq!((several.exit_code, several.remarks.len()), (1, 4), "{several:?}");
+
     let contradiction = check("config check --initial-cluster b=http://localhost:2380", "");
-    assert!(contradiction.remarks[0].starts_with("error: without data yet, this member would not start: "));
+    assert!(contradiction.remarks[0].starts_with("error: the first start of this member would fail: "));
     assert_eq!(contradiction.exit_code, 1);
 }
 
 #[test]
-fn a_check_is_asked_for_in_these_words() {
+fn invalid_config_subcommand_prints_usage() {
     for line in ["config", "config chek", "config --name x"] {
         let error = read(line, &[], "").unwrap_err().to_string();
-        assert!(error.starts_with("write tenured config check [FILE] [flags]"), "{error}");
+        assert!(error.starts_with("usage: tenured config check [FILE] [flags]"), "{error}");
     }
     assert!(matches!(read("config check --help", &[], ""), Ok(Invocation::Print(_))));
 }

@@ -199,21 +199,21 @@ fn help() -> String {
 }
 
 #[test]
-fn every_flag_of_etcd_is_implemented_or_warned_about() {
+fn every_etcd_flag_is_implemented_or_causes_a_warning() {
     let help = help();
     for (name, text) in ETCD_FLAGS {
         let warnings = accepted(name, text);
         let implemented = help.contains(&format!("--{name} <"));
-        let asks_for_nothing = ["", "*", "=true", "=false", "basic"].contains(text);
+        let is_neutral = ["", "*", "=true", "=false", "basic"].contains(text);
         assert!(
-            implemented || asks_for_nothing || warnings.iter().any(|warning| !warning.is_empty()),
+            implemented || is_neutral || warnings.iter().any(|warning| !warning.is_empty()),
             "--{name} {text} is neither implemented nor warned about: {warnings:?}"
         );
     }
 }
 
 #[test]
-fn former_flags_are_accepted_with_a_warning() {
+fn deprecated_flags_are_accepted_with_a_warning() {
     for (name, text) in FORMER_FLAGS {
         let warnings = accepted(name, text);
         assert!(warnings[0].contains(&format!("--{name}")), "{name}: {warnings:?}");
@@ -221,7 +221,7 @@ fn former_flags_are_accepted_with_a_warning() {
 }
 
 #[test]
-fn every_flag_is_read_from_etcds_environment_too() {
+fn every_flag_has_an_etcd_environment_variable() {
     for (name, text) in ETCD_FLAGS.iter().chain(FORMER_FLAGS) {
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
         let value = text.trim_start_matches('=');
@@ -229,17 +229,22 @@ fn every_flag_is_read_from_etcds_environment_too() {
         if *name == "listen-client-urls" {
             environment.push(("ETCD_ADVERTISE_CLIENT_URLS", value));
         }
+
         let warnings = read(&[], &environment).unwrap_or_else(|error| panic!("{variable}: {error}"));
-        assert!(!warnings.iter().any(|warning| warning.contains("no setting is called so")), "{warnings:?}");
+        assert!(
+            !warnings.iter().any(|warning| warning.contains("ignoring unknown environment variables")),
+            "{warnings:?}"
+        );
     }
 }
 
 #[test]
-fn old_names_set_the_new_ones() {
+fn deprecated_flag_name_is_an_alias() {
     let read = |arguments: &[&str]| match config::read(arguments.iter().map(OsString::from), []) {
         Ok(Invocation::Run { config, warnings }) => (config.compaction.batch_limit, warnings),
         other => panic!("{other:?}"),
     };
+
     let old = "--experimental-compaction-batch-limit=7";
     assert_eq!(
         read(&[old]),
@@ -251,6 +256,7 @@ fn old_names_set_the_new_ones() {
             ]
         )
     );
+
     let (limit, warnings) = read(&[old, "--compaction-batch-limit=8"]);
     assert_eq!(limit, 8);
     assert!(warnings[0].contains("is not used"), "{warnings:?}");
@@ -259,17 +265,18 @@ fn old_names_set_the_new_ones() {
 /// A flag that requests a missing feature stops the server, because the operator relies on that
 /// feature.
 #[test]
-fn promises_that_cannot_be_kept_are_refused() {
+fn flags_for_unsupported_features_are_rejected() {
     let cases = [
         ("discovery", "https://x", "--initial-cluster"),
         ("discovery-srv", "example.com", "--initial-cluster"),
-        ("proxy", "on", "no v2 proxy"),
+        ("proxy", "on", "v2 proxy is not supported"),
     ];
+
     for (name, text, expected) in cases {
         let arguments = as_arguments(name, text);
         let error = config::read(arguments.iter().map(OsString::from), []).unwrap_err();
         assert_eq!(error.exit_code(), 1);
-        assert!(error.to_string().starts_with(&format!("cannot honour --{name}=")), "{error}");
+        assert!(error.to_string().starts_with(&format!("unsupported setting --{name}=")), "{error}");
         assert!(error.to_string().contains(expected), "{error}");
 
         let variable = format!("TENURE_{}", name.to_uppercase().replace('-', "_"));
@@ -279,10 +286,10 @@ fn promises_that_cannot_be_kept_are_refused() {
 }
 
 #[test]
-fn a_feature_gate_is_known_or_refused() {
+fn unknown_or_malformed_feature_gate_is_rejected() {
     let warnings = read(&["--feature-gates=CompactHashCheck=true, LeaseCheckpoint=false"], &[]).unwrap();
     assert_eq!(warnings.len(), 2);
-    for wrong in ["CompactHashCheck", "CompactHashCheck=maybe", "Unheard=true"] {
-        assert!(read(&["--feature-gates", wrong], &[]).is_err(), "{wrong}");
+    for invalid in ["CompactHashCheck", "CompactHashCheck=maybe", "Unheard=true"] {
+        assert!(read(&["--feature-gates", invalid], &[]).is_err(), "{invalid}");
     }
 }

@@ -59,32 +59,37 @@ fn texts<T: ToString>(urls: &[T]) -> Vec<String> {
 }
 
 #[test]
-fn without_flags_the_defaults_are_etcds() {
+fn defaults_match_etcd() {
     let (config, warnings) = run_in("", &[]);
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!((config.name.as_str(), config.data_dir.as_path()), ("default", Path::new("default.etcd")));
     assert_eq!(config.wal_dir, None);
+
     assert_eq!(texts(&config.listen.client), ["http://localhost:2379"]);
     assert_eq!(config.listen.client[0].address().to_string(), "127.0.0.1:2379");
     assert_eq!(texts(&config.listen.peer), ["http://localhost:2380"]);
     assert!(config.listen.metrics.is_empty());
     assert_eq!(texts(&config.advertise_client_urls), ["http://localhost:2379"]);
     assert_eq!(texts(config.initial_advertise_peer_urls()), ["http://localhost:2380"]);
+
     assert_eq!(config.raft.heartbeat_interval, Duration::from_millis(100));
     assert_eq!(config.raft.election_timeout, Duration::from_secs(1));
     assert_eq!((config.raft.snapshot_count, config.raft.snapshot_catchup_entries), (100_000, 5_000));
     assert!(config.raft.pre_vote && config.membership.strict_reconfig_check);
     assert_eq!(config.membership.learners_max, 1);
+
     assert_eq!(config.limits.quota_bytes, Some(2 << 30));
     assert_eq!((config.limits.txn_ops_max, config.limits.request_bytes_max), (128, 1_572_864));
     assert_eq!(config.limits.concurrent_streams_max, u32::MAX);
     assert_eq!(config.keepalive.min_time, Duration::from_secs(5));
     assert_eq!(config.keepalive.interval, Some(Duration::from_secs(7200)));
     assert_eq!(config.keepalive.timeout, Some(Duration::from_secs(20)));
+
     assert_eq!(config.compaction.auto, AutoCompaction::Off);
     assert_eq!((config.compaction.batch_limit, config.compaction.sleep_interval.as_millis()), (1000, 10));
     let tokens = TokenKind::Own { lifetime: Duration::from_secs(86_400) };
     assert_eq!((config.auth.bcrypt_cost, config.auth.tokens), (10, tokens));
+
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
     assert_eq!(config.warning_apply_duration, Duration::from_millis(100));
     assert_eq!(config.warning_unary_request_duration, Duration::from_millis(300));
@@ -95,7 +100,7 @@ fn without_flags_the_defaults_are_etcds() {
 }
 
 #[test]
-fn the_default_member_has_etcds_ids() {
+fn default_member_and_cluster_ids_match_etcd() {
     let config = run("");
     assert_eq!(config.initial_cluster_state(), ClusterState::New);
     let bootstrap = config.bootstrap().unwrap();
@@ -104,7 +109,7 @@ fn the_default_member_has_etcds_ids() {
 }
 
 #[test]
-fn a_test_harness_starts_a_member_like_this() {
+fn typical_single_member_flags_are_accepted() {
     let config = run("--name default --data-dir D --listen-client-urls http://127.0.0.1:1 \
                       --advertise-client-urls http://127.0.0.1:1 --listen-peer-urls http://127.0.0.1:2 \
                       --initial-advertise-peer-urls http://127.0.0.1:2 --initial-cluster default=http://127.0.0.1:2");
@@ -114,7 +119,7 @@ fn a_test_harness_starts_a_member_like_this() {
 }
 
 #[test]
-fn the_command_line_is_gos() {
+fn go_flag_syntax_is_accepted() {
     for line in ["-name x", "--name x", "-name=x", "--name=x", "--name y --name x"] {
         assert_eq!(run(line).name, "x", "{line}");
     }
@@ -124,16 +129,17 @@ fn the_command_line_is_gos() {
 }
 
 #[test]
-fn a_flag_without_effect_gives_a_warning() {
+fn flag_without_effect_causes_a_warning() {
     let (_, warnings) = run_in("--unsafe-no-fsync", &[]);
     assert!(warnings.iter().any(|warning| warning.contains("has no effect")), "{warnings:?}");
 }
 
 #[test]
-fn quantities_have_units() {
+fn sizes_and_durations_accept_units() {
     let config = run("--quota-backend-bytes 8GiB --max-request-bytes 10MB --value-cache-bytes 0 \
                       --log-segment-bytes 128MiB --heartbeat-interval 200 --election-timeout 2s \
                       --grpc-keepalive-interval 0 --grpc-keepalive-timeout 0s --snapshot-count 0");
+
     assert_eq!(config.limits.quota_bytes, Some(8 << 30));
     assert_eq!((config.limits.request_bytes_max, config.value_cache_bytes), (10_000_000, 0));
     assert_eq!(config.raft.log_segment_bytes, 128 << 20);
@@ -144,23 +150,25 @@ fn quantities_have_units() {
 }
 
 #[test]
-fn who_may_ask_by_http_is_listed() {
+fn cors_and_host_whitelist_are_parsed_and_validated() {
     let config = run("--cors https://a.example.com,http://b:3000 --host-whitelist Db.example.com,127.0.0.1 \
                       --enable-grpc-gateway=false --socket-reuse-port --experimental-memory-mlock");
     let origins = ["https://a.example.com", "http://b:3000"].map(str::to_owned).to_vec();
     assert_eq!(config.http.origins, Origins::These(origins));
     assert!(config.http.hosts.allow("db.example.com:2379") && !config.http.hosts.allow("localhost"));
     assert!(!config.http.gateway && config.listen.ports_shared && config.memory_locked);
+
     let expected = "invalid value \"example.com\" for --cors: URL scheme must be http or https: example.com; \
-                    write for example http://example.com";
+                    expected an origin such as http://example.com";
     assert_eq!(refusal("--cors example.com"), (2, expected.to_owned()));
-    let expected = "invalid value \"http://a\" for --host-whitelist: \"http://a\" is no host name; \
-                    write names or addresses, such as db.example.com";
+
+    let expected = "invalid value \"http://a\" for --host-whitelist: invalid host \"http://a\"; \
+                    expected a name or address such as db.example.com";
     assert_eq!(refusal("--host-whitelist http://a"), (2, expected.to_owned()));
 }
 
 #[test]
-fn retention_is_read_by_its_mode() {
+fn compaction_retention_depends_on_the_mode() {
     let hours = |hours: u64| AutoCompaction::Periodic(Duration::from_secs(hours * 3600));
     let cases = [
         ("--auto-compaction-retention 5", hours(5)),
@@ -170,19 +178,21 @@ fn retention_is_read_by_its_mode() {
         ("--auto-compaction-mode revision --auto-compaction-retention 1000", AutoCompaction::Revision(1000)),
         ("--auto-compaction-mode revision", AutoCompaction::Off),
     ];
+
     for (line, expected) in cases {
         assert_eq!(run(line).compaction.auto, expected, "{line}");
     }
 }
 
 #[test]
-fn log_flags_are_those_of_etcd() {
+fn etcd_log_flags_are_parsed() {
     let log =
         run("--log-level debug --log-format console --log-outputs stdout,/var/log/t.log,stdout --logger zap")
             .log;
     assert_eq!(log.level.to_string(), "debug");
     assert_eq!(log.format, Format::Console);
     assert_eq!(log.outputs, [Output::Stdout, Output::File(PathBuf::from("/var/log/t.log"))]);
+
     for (name, level) in [("warn", "warn"), ("error", "error"), ("panic", "error"), ("fatal", "error")] {
         assert_eq!(run(&format!("--log-level={name}")).log.level.to_string(), level);
     }
@@ -191,34 +201,38 @@ fn log_flags_are_those_of_etcd() {
 /// Variables that `tenure lock` sets for its command must not change the settings of a server that
 /// it starts.
 #[test]
-fn what_a_lock_tells_its_command_is_no_setting() {
+fn variables_set_by_tenure_lock_are_ignored() {
     let guard = "/_tenure/lock/rolling-restart/holder/1f/2e=7";
-    let told = [
+    let lock_variables = [
         ("TENURE_NAME", "rolling-restart"),
         ("TENURE_GUARD", guard),
         ("TENURE_TOKEN", "7"),
         ("TENURE_SESSION", "1f"),
         ("TENURE_ENDPOINTS", "127.0.0.1:2379"),
     ];
-    let (config, warnings) = run_in("", &told);
+
+    let (config, warnings) = run_in("", &lock_variables);
     assert_eq!((config.name.as_str(), config.data_dir), ("default", PathBuf::from("default.etcd")));
-    assert!(warnings.len() == 1 && warnings[0].contains("was started under"), "{warnings:?}");
-    let own = [("TENURE_NAME", "m1"), ("TENURE_GUARD", guard), ("TENURE_ENDPOINTS", "127.0.0.1:2379")];
-    let (config, warnings) = run_in("", &own);
+    assert!(warnings.len() == 1 && warnings[0].contains("this server runs under"), "{warnings:?}");
+
+    let with_member_name =
+        [("TENURE_NAME", "m1"), ("TENURE_GUARD", guard), ("TENURE_ENDPOINTS", "127.0.0.1:2379")];
+    let (config, warnings) = run_in("", &with_member_name);
     assert!(config.name == "m1" && warnings.is_empty(), "{warnings:?}");
 }
 
 /// `docker run --env-file` keeps quotes and Windows line endings in the values.
 #[test]
-fn quotes_and_line_ends_never_become_part_of_a_directorys_name() {
+fn quotes_and_whitespace_in_env_values_are_never_kept() {
     for (value, cause) in [
-        ("\"/volume\"", "it has quotes around it"),
-        ("/volume\r", "line ends of Windows"),
-        ("/volume ", "it has blanks around it"),
+        ("\"/volume\"", "surrounded by quotes"),
+        ("/volume\r", "Windows to Unix line endings"),
+        ("/volume ", "surrounded by whitespace"),
     ] {
         let (code, message) = refusal_in("", &[("ETCD_DATA_DIR", value)]);
         assert!(code == 2 && message.contains(cause), "{message}");
     }
+
     let quoted = [
         ("ETCD_LISTEN_CLIENT_URLS", "\"http://127.0.0.1:1\""),
         ("ETCD_ADVERTISE_CLIENT_URLS", "'http://127.0.0.1:1'"),
@@ -232,7 +246,7 @@ fn quotes_and_line_ends_never_become_part_of_a_directorys_name() {
 
 /// Programs that read the log must be able to parse the reason why the server ended.
 #[test]
-fn the_last_line_of_a_json_log_is_json() {
+fn fatal_error_is_json_in_a_json_log() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -242,37 +256,39 @@ fn the_last_line_of_a_json_log_is_json() {
         assert!(!output.status.success(), "{arguments:?}");
         String::from_utf8(output.stderr).unwrap().lines().last().unwrap().to_owned()
     };
-    let no_directory = file.to_str().unwrap();
-    for (arguments, why) in [
+
+    let file_path = file.to_str().unwrap();
+    for (arguments, expected) in [
         (["--log-format=json", "--nonsense"].as_slice(), "--nonsense"),
         (&["--heartbeat-interval=0", "--log-format", "json"], "--heartbeat-interval"),
-        (&["--data-dir", no_directory], "data directory"),
-        (&["--data-dir", no_directory, "--log-outputs=stdout"], "data directory"),
+        (&["--data-dir", file_path], "data directory"),
+        (&["--data-dir", file_path, "--log-outputs=stdout"], "data directory"),
     ] {
         let line: serde_json::Value = serde_json::from_str(&last_line(arguments)).unwrap();
-        assert!(line["level"] == "fatal" && line["msg"].as_str().unwrap().contains(why), "{line}");
+        assert!(line["level"] == "fatal" && line["msg"].as_str().unwrap().contains(expected), "{line}");
     }
-    let plain = last_line(&["--data-dir", no_directory, "--log-format=console"]);
+
+    let plain = last_line(&["--data-dir", file_path, "--log-format=console"]);
     assert!(plain.starts_with("tenured: cannot lock data directory"), "{plain}");
 }
 
 #[test]
-fn the_environment_is_read_ours_first() {
+fn tenure_variables_override_etcd_variables() {
     let (config, warnings) = run_in("", &[("ETCD_NAME", "e"), ("ETCD_PRE_VOTE", "false"), ("PATH", "/bin")]);
     assert_eq!((config.name.as_str(), config.raft.pre_vote), ("e", false));
     assert!(warnings.is_empty(), "{warnings:?}");
 
     let (config, warnings) = run_in("", &[("ETCD_NAME", "e"), ("TENURE_NAME", "t")]);
     assert_eq!(config.name, "t");
-    assert_eq!(warnings, ["ETCD_NAME is not used: TENURE_NAME is given too and counts"]);
+    assert_eq!(warnings, ["ETCD_NAME is not used: TENURE_NAME takes precedence"]);
 
     let (config, warnings) = run_in("--name f", &[("TENURE_NAME", "t"), ("ETCD_NAME", "")]);
     assert_eq!(config.name, "f");
-    assert_eq!(warnings, ["TENURE_NAME is not used: --name is given too and counts"]);
+    assert_eq!(warnings, ["TENURE_NAME is not used: --name takes precedence"]);
 }
 
 #[test]
-fn a_flag_and_etcds_variable_conflict_as_in_etcd() {
+fn flag_conflicts_with_its_etcd_variable() {
     let (code, text) = refusal_in("--name f", &[("ETCD_NAME", "f")]);
     assert_eq!(code, 1);
     let expected =
@@ -281,28 +297,28 @@ fn a_flag_and_etcds_variable_conflict_as_in_etcd() {
 }
 
 #[test]
-fn unknown_variables_are_only_mentioned() {
+fn unknown_variables_cause_a_warning() {
     let environment =
         [("ETCD_VERSION", "v3"), ("ETCD_PORT", "tcp://x"), ("TENURE_NAEM", "x"), ("TENURE_HELP", "true")];
     let (config, warnings) = run_in("", &environment);
     assert_eq!(config.name, "default");
-    assert_eq!(warnings, ["no setting is called so, ignored: TENURE_HELP, TENURE_NAEM, ETCD_PORT"]);
+    assert_eq!(warnings, ["ignoring unknown environment variables: TENURE_HELP, TENURE_NAEM, ETCD_PORT"]);
 }
 
 #[test]
-fn what_cannot_be_read_ends_with_2() {
+fn unparsable_flags_exit_with_code_2() {
     let cases = [
         ("--nonsense", "flag provided but not defined: --nonsense"),
         ("--data-dri x", "flag provided but not defined: --data-dri; did you mean --data-dir?"),
         ("--max-txn-ops", "flag needs an argument: --max-txn-ops"),
         ("---name x", "bad flag syntax: \"---name\""),
         ("gateway start", "\"gateway\" is not a valid flag; the only subcommand is 'tenured config check'"),
-        ("--pre-vote yes", "\"yes\" is not a valid flag; the value of --pre-vote is written --pre-vote=yes"),
-        ("--pre-vote=yes", "invalid value \"yes\" for --pre-vote: it must be true or false"),
+        ("--pre-vote yes", "\"yes\" is not a valid flag; to set a boolean, use --pre-vote=yes"),
+        ("--pre-vote=yes", "invalid value \"yes\" for --pre-vote: expected true or false"),
         ("--max-txn-ops 0", "invalid value \"0\" for --max-txn-ops: 0 is not in 1..=4294967295"),
         (
             "--max-txn-ops x",
-            "invalid value \"x\" for --max-txn-ops: it must be a whole number, and not too large",
+            "invalid value \"x\" for --max-txn-ops: it must be a whole number within the allowed range",
         ),
         ("--bcrypt-cost 3", "invalid value \"3\" for --bcrypt-cost: 3 is not in 4..=31"),
         ("--runtime-threads 0", "invalid value \"0\" for --runtime-threads: 0 is not in 1..=256"),
@@ -313,50 +329,52 @@ fn what_cannot_be_read_ends_with_2() {
         ("--log-format xml", "invalid value \"xml\" for --log-format: it must be json or console"),
         (
             "--heartbeat-interval 1x",
-            "invalid value \"1x\" for --heartbeat-interval: write a number of milliseconds, for example 100",
+            "invalid value \"1x\" for --heartbeat-interval: expected a number of milliseconds such as 100",
         ),
         (
             "--grpc-keepalive-timeout 5",
-            "invalid value \"5\" for --grpc-keepalive-timeout: it has no unit; write for example 5s or 5ms",
+            "invalid value \"5\" for --grpc-keepalive-timeout: missing unit; use for example 5s or 5ms",
         ),
         (
             "--max-request-bytes 1.5XB",
-            "invalid value \"1.5XB\" for --max-request-bytes: it is not a size; write bytes or for example 512MB or 2GiB",
+            "invalid value \"1.5XB\" for --max-request-bytes: expected a number of bytes or a size such as 512MB or 2GiB",
         ),
         (
             "--listen-peer-urls localhost:2380",
             "invalid value \"localhost:2380\" for --listen-peer-urls: URL scheme must be http or https: localhost:2380; \
-             write for example http://10.0.0.1:2379",
+             expected a URL such as http://10.0.0.1:2379",
         ),
         (
             "--advertise-client-urls http://a:1,http://b",
             "invalid value \"http://a:1,http://b\" for --advertise-client-urls: URL address does not have the form \
-             \"host:port\": http://b; write for example http://10.0.0.1:2379",
+             \"host:port\": http://b; expected a URL such as http://10.0.0.1:2379",
         ),
         (
             "--listen-client-urls http://example.com:2379",
             "invalid value \"http://example.com:2379\" for --listen-client-urls: expected IP in URL for binding \
-             (http://example.com:2379); write for example http://10.0.0.1:2379",
+             (http://example.com:2379); expected a URL such as http://10.0.0.1:2379",
         ),
         (
             "--listen-metrics-urls=",
-            "invalid value \"\" for --listen-metrics-urls: it names no URL; write for example http://10.0.0.1:2379",
+            "invalid value \"\" for --listen-metrics-urls: no URL given; expected a URL such as http://10.0.0.1:2379",
         ),
         (
             "--feature-gates X=true",
             "invalid value \"X=true\" for --feature-gates: unrecognized feature gate: \"X\"",
         ),
     ];
+
     for (line, expected) in cases {
         assert_eq!(refusal(line), (2, expected.to_owned()), "{line}");
     }
+
     let (code, text) = refusal_in("", &[("ETCD_HEARTBEAT_INTERVAL", "y")]);
     assert_eq!(code, 2);
     assert!(text.starts_with("invalid value \"y\" for ETCD_HEARTBEAT_INTERVAL: "), "{text}");
 }
 
 #[test]
-fn what_cannot_be_honoured_ends_with_1() {
+fn invalid_settings_exit_with_code_1() {
     let cases = [
         (
             "--listen-client-urls http://127.0.0.1:2379",
@@ -372,31 +390,31 @@ fn what_cannot_be_honoured_ends_with_1() {
         ),
         ("--heartbeat-interval 0", "--heartbeat-interval must be >0 (set to 0ms)"),
         ("--election-timeout 0", "--election-timeout must be >0 (set to 0ms)"),
-        ("--auto-compaction-mode foo", "unknown auto-compaction-mode \"foo\"; it is periodic or revision"),
-        ("--auto-compaction-mode=", "undefined auto-compaction-mode; it is periodic or revision"),
+        ("--auto-compaction-mode foo", "unknown auto-compaction-mode \"foo\"; expected periodic or revision"),
+        ("--auto-compaction-mode=", "undefined auto-compaction-mode; expected periodic or revision"),
         (
             "--auto-compaction-retention foo",
-            "error parsing --auto-compaction-retention \"foo\": it is not a duration; write for example 300ms, 5s or 1h30m",
+            "error parsing --auto-compaction-retention \"foo\": expected a duration such as 300ms, 5s or 1h30m",
         ),
         (
             "--auto-compaction-mode revision --auto-compaction-retention 5h",
-            "error parsing --auto-compaction-retention \"5h\": in mode revision it is a number of revisions, for example 1000",
+            "error parsing --auto-compaction-retention \"5h\": revision mode expects a number of revisions, for example 1000",
         ),
-        ("--name=", "--name is empty; give each member a name of its own"),
+        ("--name=", "--name is empty; each member needs a unique name"),
         (
             "--max-request-bytes 64MiB",
             "--log-segment-bytes[67108864] must be from 134217728 (twice --max-request-bytes) to 1073741824",
         ),
         ("--max-request-bytes 0", "--max-request-bytes[0] must be from 1 to 1073741824"),
-        ("--logger capnslog", "--logger=capnslog is removed in v3.5; leave --logger out"),
-        ("--logger foo", "unknown logger option \"foo\"; leave --logger out"),
+        ("--logger capnslog", "--logger=capnslog is removed in v3.5; omit --logger"),
+        ("--logger foo", "unknown logger option \"foo\"; omit --logger"),
         (
             "--log-level trace",
-            "unrecognized level: \"trace\"; --log-level is debug, info, warn, error, panic or fatal",
+            "unrecognized level: \"trace\"; --log-level must be debug, info, warn, error, panic or fatal",
         ),
         (
             "--name= --heartbeat-interval 300 --logger foo",
-            "--name is empty; give each member a name of its own; 2 more: 'tenured config check' with the same flags says all",
+            "--name is empty; each member needs a unique name; 2 more: run 'tenured config check' with the same flags to list all errors",
         ),
         (
             "--config-file /none.yml",
@@ -407,13 +425,14 @@ fn what_cannot_be_honoured_ends_with_1() {
             "--auth-token: jwt needs sign-method=..., such as sign-method=RS256,priv-key=FILE",
         ),
     ];
+
     for (line, expected) in cases {
         assert_eq!(refusal(line), (1, expected.to_owned()), "{line}");
     }
 }
 
 #[test]
-fn listeners_for_http_join_the_others() {
+fn http_listen_urls_are_added_to_client_urls() {
     let line = "--listen-client-urls http://127.0.0.1:1 --advertise-client-urls http://127.0.0.1:1 \
                 --listen-client-http-urls http://127.0.0.1:3 --listen-metrics-urls http://127.0.0.1:4";
     let (config, warnings) = run_in(line, &[]);
@@ -423,7 +442,7 @@ fn listeners_for_http_join_the_others() {
 }
 
 #[test]
-fn version_names_the_etcd_it_stands_in_for_first() {
+fn version_output_starts_with_etcd_version() {
     let text = printed("--version");
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines[0], format!("etcd Version: {}", config::ETCD_COMPATIBILITY_VERSION));
@@ -431,6 +450,7 @@ fn version_names_the_etcd_it_stands_in_for_first() {
     assert!(lines[3].starts_with("Go OS/Arch: "), "{text}");
     assert!(lines[4].starts_with("Tenure Version: ") && lines[5].starts_with("License: "), "{text}");
     assert_eq!(printed("-name x --version"), text);
+
     let parts: Vec<u32> =
         config::ETCD_COMPATIBILITY_VERSION.split('.').map(|part| part.parse().unwrap()).collect();
     assert_eq!(parts.len(), 3);

@@ -6,6 +6,7 @@ use crate::{refusal, run_in};
 fn tls_needs_both_files_and_an_https_url() {
     const HTTPS: &str = "--advertise-client-urls https://a:2379 --listen-client-urls https://127.0.0.1:2379";
     assert_eq!(run_in(&format!("{HTTPS} --cert-file c --key-file k"), &[]).1, [""; 0]);
+
     for (line, expected) in [
         (
             HTTPS,
@@ -25,7 +26,7 @@ fn tls_needs_both_files_and_an_https_url() {
         ),
         (
             "--tls-min-version TLS1.3 --cipher-suites TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
-            "--cipher-suites cannot be chosen when only TLS1.3 is enabled; leave it out",
+            "--cipher-suites cannot be set when only TLS1.3 is enabled; omit it",
         ),
         (
             "--peer-auto-tls --peer-cert-allowed-cn a --peer-cert-allowed-hostname b",
@@ -34,10 +35,11 @@ fn tls_needs_both_files_and_an_https_url() {
     ] {
         assert_eq!(refusal(line), (1, expected.to_owned()));
     }
+
     for (line, expected) in [
         (
             "--cert-file c --key-file k",
-            "--cert-file and its like are not used: --listen-client-urls has no https:// URL",
+            "--cert-file and related flags are not used: --listen-client-urls has no https:// URL",
         ),
         ("--client-cert-auth", "--client-cert-auth has no effect without --cert-file"),
         ("--peer-trusted-ca-file f", "--peer-trusted-ca-file has no effect without --peer-cert-file"),

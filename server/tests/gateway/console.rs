@@ -16,40 +16,44 @@ fn settings(port: u16) -> Value {
 }
 
 #[test]
-fn browsers_get_the_console_and_keep_it() {
+fn console_is_served_with_csp_and_etag() {
     let server = Server::start();
     let port = server.launch.client_port;
+
     let (head, page) = ask(port, "GET", "/ui/", "", "");
     assert!(head.contains(" 200 ") && page.contains("start.js"), "{head}");
     let policy = head.lines().find(|line| line.starts_with("content-security-policy: ")).unwrap();
     assert!(policy.contains("default-src 'none'") && policy.contains(&server.endpoint()), "{policy}");
-    let tag = head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap();
-    let again = ask(port, "GET", "/ui/main.js", &format!("If-None-Match: {tag}\r\n"), "");
-    assert!(again.0.contains(" 304 ") && again.1.is_empty(), "{again:?}");
+
+    let etag = head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap();
+    let cached = ask(port, "GET", "/ui/main.js", &format!("If-None-Match: {etag}\r\n"), "");
+    assert!(cached.0.contains(" 304 ") && cached.1.is_empty(), "{cached:?}");
     assert!(ask(port, "GET", "/ui/nothing.js", "", "").0.contains(" 404 "));
 
-    let visit = ask(port, "GET", "/", "Accept: text/html,*/*\r\n", "");
-    assert!(visit.0.contains(" 302 ") && visit.0.contains("location: /ui/"), "{visit:?}");
+    let redirect = ask(port, "GET", "/", "Accept: text/html,*/*\r\n", "");
+    assert!(redirect.0.contains(" 302 ") && redirect.0.contains("location: /ui/"), "{redirect:?}");
     assert!(ask(port, "GET", "/", "Accept: */*\r\n", "").0.contains(" 404 "), "as etcd");
     assert_eq!(Request { host: "evil.example", ..Request::get("/ui/") }.send(port).status, 421);
 }
 
 #[test]
-fn it_acts_only_where_that_is_allowed() {
-    let with = |flag: &str| {
+fn console_actions_require_auth_or_full_mode() {
+    let start_with = |flag: &str| {
         let home = TempDir::new().unwrap();
         let mut launch = Launch::alone(Launch::program_under_test(), home.path());
         launch.extra.push(flag.to_owned());
         Server::start_as(launch, home)
     };
-    assert_eq!(settings(with("--console=read").launch.client_port)["actions"], json!(false));
-    assert_eq!(settings(with("--console=full").launch.client_port)["actions"], json!(true));
-    let off = with("--console=off");
+
+    assert_eq!(settings(start_with("--console=read").launch.client_port)["actions"], json!(false));
+    assert_eq!(settings(start_with("--console=full").launch.client_port)["actions"], json!(true));
+    let off = start_with("--console=off");
     assert!(ask(off.launch.client_port, "GET", "/ui/", "", "").0.contains(" 404 "));
 
     let server = Server::start();
     let port = server.launch.client_port;
-    assert_eq!(settings(port)["actions"], json!(false), "nobody is asked who they are");
+    assert_eq!(settings(port)["actions"], json!(false), "authentication is disabled");
+
     for (path, body) in [
         ("user/add", json!({ "name": "root", "password": "secret" })),
         ("role/add", json!({ "name": "root" })),
@@ -63,36 +67,42 @@ fn it_acts_only_where_that_is_allowed() {
 }
 
 #[test]
-fn the_page_of_another_member_goes_on_here() {
+fn cors_allows_the_origin_of_another_member() {
     let cluster = Cluster::start(2);
-    let here = cluster.members[0].launch.client_port;
-    let ask_from = |origin: &str| {
+    let port = cluster.members[0].launch.client_port;
+    let send_from = |origin: &str| {
         let headers = format!("Origin: {origin}\r\n");
-        ask(here, "POST", "/v3/kv/range", &headers, r#"{"key":"Zm9v"}"#).0
+        ask(port, "POST", "/v3/kv/range", &headers, r#"{"key":"Zm9v"}"#).0
     };
+
     let other = cluster.members[1].endpoint();
-    let answer = ask_from(&other);
-    assert!(answer.contains(" 200 ") && answer.contains(&format!("access-control-allow-origin: {other}")));
-    assert!(ask_from("http://127.0.0.1:1").contains(" 403 "));
+    let response = send_from(&other);
+    assert!(
+        response.contains(" 200 ") && response.contains(&format!("access-control-allow-origin: {other}"))
+    );
+    assert!(send_from("http://127.0.0.1:1").contains(" 403 "));
 }
 
 #[test]
-fn the_servers_own_values_are_decoded() {
+fn decode_endpoint_decodes_reserved_values() {
     let server = Server::start();
     let port = server.launch.client_port;
     let opened = ask(port, "POST", "/v1/sessions/open", "", r#"{"ttl":"60","labels":{"host":"a"}}"#).1;
     let opened: Value = serde_json::from_str(&opened).unwrap();
+
     // All keys below `/_tenure/session/`.
     let range = r#"{"key":"L190ZW51cmUvc2Vzc2lvbi8=","range_end":"L190ZW51cmUvc2Vzc2lvbjA="}"#;
     let found: Value = serde_json::from_str(&ask(port, "POST", "/v3/kv/range", "", range).1).unwrap();
     let record = json!({ "key": found["kvs"][0]["key"], "value": found["kvs"][0]["value"] });
-    let asked = json!({ "records": [record, { "key": "Zm9v", "value": "YmFy" }] });
-    let told: Value =
-        serde_json::from_str(&ask(port, "POST", "/ui/decode", "", &asked.to_string()).1).unwrap();
-    assert_eq!(told["records"][0]["type"], json!("tenure.v1.Session"));
-    assert_eq!(told["records"][0]["value"]["labels"], opened["session"]["labels"]);
-    assert_eq!(told["records"][1], json!({}));
-    for nonsense in ["", "{}", r#"{"records":[{"key":"%"}]}"#] {
-        assert!(ask(port, "POST", "/ui/decode", "", nonsense).0.contains(" 400 "), "{nonsense}");
+
+    let request = json!({ "records": [record, { "key": "Zm9v", "value": "YmFy" }] });
+    let decoded: Value =
+        serde_json::from_str(&ask(port, "POST", "/ui/decode", "", &request.to_string()).1).unwrap();
+    assert_eq!(decoded["records"][0]["type"], json!("tenure.v1.Session"));
+    assert_eq!(decoded["records"][0]["value"]["labels"], opened["session"]["labels"]);
+    assert_eq!(decoded["records"][1], json!({}));
+
+    for malformed in ["", "{}", r#"{"records":[{"key":"%"}]}"#] {
+        assert!(ask(port, "POST", "/ui/decode", "", malformed).0.contains(" 400 "), "{malformed}");
     }
 }

@@ -14,8 +14,8 @@ pub fn ask(port: u16, request: &Exchange, lines: usize) -> Exchange {
     ask_briefly(port, request, lines, PATIENCE)
 }
 
-/// Like [`ask`], but regards the response as complete if nothing arrives for `patience`.
-pub fn ask_briefly(port: u16, request: &Exchange, lines: usize, patience: Duration) -> Exchange {
+/// Like [`ask`], but regards the response as complete if nothing arrives for `timeout`.
+pub fn ask_briefly(port: u16, request: &Exchange, lines: usize, timeout: Duration) -> Exchange {
     let Exchange { method, path, body, headers, .. } = request;
     let headers = &format!("Content-Type: application/json\r\n{headers}");
     let request = Request { method, headers, ..Request::post(path, body) };
@@ -25,7 +25,7 @@ pub fn ask_briefly(port: u16, request: &Exchange, lines: usize, patience: Durati
         let is_stream = received.iter().any(|line| line.starts_with("{\"result\""));
         is_stream && received.len() >= lines
     };
-    let Some(response) = request.send_until(port, patience, is_enough) else { return Exchange::get(path) };
+    let Some(response) = request.send_until(port, timeout, is_enough) else { return Exchange::get(path) };
     Exchange { lines: body_lines(&response), status: response.status, ..Exchange::get("") }
 }
 

@@ -24,82 +24,90 @@ fn ask_at(port: u16, host: &str, method: &str, path: &str, headers: &str, body: 
 }
 
 #[test]
-fn a_file_goes_there_and_back() {
+fn key_supports_conditional_get_put_and_delete() {
     let server = Server::start();
     let port = server.launch.client_port;
     let path = "/v1/keys/config/colour%20of%20the%20door";
     assert_eq!(ask(port, "GET", path, "", "").status, 404);
+
     let written = ask(port, "PUT", path, "", "blue\n");
     assert_eq!((written.status, written.body.as_str()), (204, ""));
     let read = ask(port, "GET", path, "", "");
     assert_eq!((read.status, read.body.as_str(), &read.tag), (200, "blue\n", &written.tag));
     assert_eq!(ask(port, "HEAD", path, "", "").tag, written.tag);
 
-    let tag = written.tag.unwrap();
-    assert_eq!(ask(port, "GET", path, &format!("If-None-Match: {tag}\r\n"), "").status, 304);
+    let etag = written.tag.unwrap();
+    assert_eq!(ask(port, "GET", path, &format!("If-None-Match: {etag}\r\n"), "").status, 304);
     assert_eq!(ask(port, "PUT", path, "If-None-Match: *\r\n", "red").status, 412, "it exists");
-    let changed = ask(port, "PUT", path, &format!("If-Match: {tag}\r\n"), "green");
+    let changed = ask(port, "PUT", path, &format!("If-Match: {etag}\r\n"), "green");
     assert_eq!(changed.status, 204);
-    let late = ask(port, "PUT", path, &format!("If-Match: {tag}\r\n"), "red");
-    assert_eq!((late.status, late.tag), (412, changed.tag), "the current revision is told");
+    let stale = ask(port, "PUT", path, &format!("If-Match: {etag}\r\n"), "red");
+    assert_eq!((stale.status, stale.tag), (412, changed.tag), "the response has the current revision");
     assert_eq!(ask(port, "GET", path, "", "").body, "green");
 
-    assert_eq!(ask(port, "DELETE", path, &format!("If-Match: {tag}\r\n"), "").status, 412);
+    assert_eq!(ask(port, "DELETE", path, &format!("If-Match: {etag}\r\n"), "").status, 412);
     assert_eq!(ask(port, "DELETE", path, "", "").status, 204);
     assert_eq!(ask(port, "DELETE", path, "", "").status, 404);
 }
 
 #[test]
-fn who_sends_too_much_learns_the_limit() {
+fn oversized_put_returns_413_with_the_limit() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let told = ask(port, "PUT", "/v1/keys/large", "", &"x".repeat(20 << 20));
-    assert_eq!(told.status, 413);
-    assert!(told.body.contains("--max-request-bytes"), "{}", told.body);
-    // This client sends nothing before it is told to go on.
+
+    let response = ask(port, "PUT", "/v1/keys/large", "", &"x".repeat(20 << 20));
+    assert_eq!(response.status, 413);
+    assert!(response.body.contains("--max-request-bytes"), "{}", response.body);
+
+    // This client waits for `100 Continue` before it sends the body.
     let request = "PUT /v1/keys/large HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 9000000\r\n\r\n";
     assert_eq!(send_raw(port, request).status, 413);
     assert_eq!(ask(port, "GET", "/v1/keys/large", "", "").status, 404);
 }
 
 #[test]
-fn a_reader_waits_for_a_change_and_a_key_ends_after_its_time() {
+fn long_poll_returns_on_change_and_on_expiry() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let known = ask(port, "PUT", "/v1/keys/colour", "", "blue").tag.unwrap();
-    let (tell, told) = mpsc::channel();
+    let first_etag = ask(port, "PUT", "/v1/keys/colour", "", "blue").tag.unwrap();
+
+    let (sender, receiver) = mpsc::channel();
     thread::scope(|scope| {
-        let headers = format!("If-None-Match: {known}\r\n");
-        scope.spawn(move || tell.send(ask(port, "GET", "/v1/keys/colour?wait=1m", &headers, "")).unwrap());
-        // The reader is told of whichever change it meets.
-        let news = loop {
-            ask(port, "PUT", "/v1/keys/colour?ttl=1s", "", "red");
-            if let Ok(news) = told.recv_timeout(std::time::Duration::from_millis(20)) {
-                break news;
+        let headers = format!("If-None-Match: {first_etag}\r\n");
+        scope.spawn(move || sender.send(ask(port, "GET", "/v1/keys/colour?wait=1m", &headers, "")).unwrap());
+        // Keep writing until the reader has seen one of the changes.
+        let response = loop {
+            ask(port, "PUT", "/v1/keys/colour?ttl=5s", "", "red");
+            if let Ok(response) = receiver.recv_timeout(std::time::Duration::from_millis(20)) {
+                break response;
             }
         };
-        assert_eq!((news.status, news.body.as_str()), (200, "red"));
+        assert_eq!((response.status, response.body.as_str()), (200, "red"));
     });
-    let last = ask(port, "GET", "/v1/keys/colour", "", "").tag.unwrap();
-    let gone = ask(port, "GET", "/v1/keys/colour?wait=1m", &format!("If-None-Match: {last}\r\n"), "");
-    assert_eq!(gone.status, 404);
+
+    let last_etag = ask(port, "GET", "/v1/keys/colour", "", "").tag.unwrap();
+    let expired = ask(port, "GET", "/v1/keys/colour?wait=1m", &format!("If-None-Match: {last_etag}\r\n"), "");
+    assert_eq!(expired.status, 404);
     assert_eq!(ask(port, "GET", "/v1/keys/colour?wait=10ms", "", "").status, 404);
 }
 
 #[test]
-fn pages_of_others_cannot_read_keys() {
+fn foreign_origins_and_hosts_cannot_access_keys() {
     let server = Server::start();
     let port = server.launch.client_port;
     ask(port, "PUT", "/v1/keys/secret", "", "hidden");
-    // A page of this name may have made it resolve to this machine.
+
+    // DNS rebinding: a foreign name resolves to this machine.
     let rebound = ask_at(port, "evil.example", "GET", "/v1/keys/secret", "", "");
     assert_eq!(rebound.status, 421);
     assert!(!rebound.body.contains("hidden") && rebound.body.contains("--host-whitelist"), "{rebound:?}");
     assert_eq!(ask_at(port, "localhost:2379", "GET", "/v1/keys/secret", "", "").status, 200);
+
     for method in ["GET", "PUT", "DELETE"] {
         let foreign = ask(port, method, "/v1/keys/secret", "Origin: http://evil.example\r\n", "x");
         assert_eq!(foreign.status, 403, "{method}");
     }
+
     assert_eq!(ask(port, "PATCH", "/v1/keys/secret", "", "").status, 405);
     assert_eq!(ask(port, "GET", "/v1/keys/secret?ttl=1s", "", "").status, 400);
 }

@@ -24,25 +24,27 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use transcript::Exchange;
 
 #[test]
-fn the_gateway_answers_as_etcds_did() {
+fn gateway_matches_etcd_3_5_recording() {
     let reasons = differences(include_str!("differences.md"));
     let stale = replay(transcript::read(include_str!("etcd-3.5.1.txt")), "/v3/", &reasons);
-    assert!(stale.is_empty(), "these are no differences any more: {stale:?}");
+    assert!(stale.is_empty(), "listed differences that no longer occur: {stale:?}");
 }
 
 /// Sends the requests below `/v3beta`, the second prefix that etcd 3.4 serves.
 #[test]
-fn the_gateway_answers_as_an_older_etcds_did() {
+fn gateway_matches_etcd_3_4_recording() {
     let mut exchanges = transcript::read(include_str!("etcd-3.4.23.txt"));
     for exchange in exchanges.iter_mut().filter(|exchange| exchange.status == 412) {
         exchange.status = 400;
     }
-    let own = differences(include_str!("differences-3.4.23.md"));
-    let mut reasons = own.clone();
+
+    let version_specific = differences(include_str!("differences-3.4.23.md"));
+    let mut reasons = version_specific.clone();
     reasons.extend(differences(include_str!("differences.md")));
+
     let stale = replay(exchanges, "/v3beta/", &reasons);
-    let stale: Vec<_> = stale.iter().filter(|title| own.contains_key(*title)).collect();
-    assert!(stale.is_empty(), "these are no differences any more: {stale:?}");
+    let stale: Vec<_> = stale.iter().filter(|title| version_specific.contains_key(*title)).collect();
+    assert!(stale.is_empty(), "listed differences that no longer occur: {stale:?}");
 }
 
 /// Repeats the recorded requests and compares the responses. Returns the listed differences that
@@ -53,29 +55,34 @@ fn replay(exchanges: Vec<Exchange>, prefix: &str, reasons: &BTreeMap<String, Str
     launch.name = "n1".to_owned();
     let server = Server::start_as(launch, home);
     let port = server.launch.client_port;
-    assert!(exchanges.len() > 140, "the transcript is whole");
+
+    assert!(exchanges.len() > 140, "the transcript is complete");
     let exchanges = transcript::without_users(exchanges);
-    let mut wrong = Vec::new();
-    let mut differ = Vec::new();
+    let mut mismatches = Vec::new();
+    let mut known_differences = Vec::new();
+
     for exchange in exchanges.iter().filter(|exchange| exchange.status != 0) {
-        let mut asked = exchange.here(server.launch.peer_port);
-        asked.path = asked.path.replacen("/v3/", prefix, 1);
+        let mut request = exchange.here(server.launch.peer_port);
+        request.path = request.path.replacen("/v3/", prefix, 1);
+
         // Such a response may have fewer lines than etcd's, so it is pointless to wait long for
         // more.
-        let differs = reasons.contains_key(&exchange.title());
-        let patience = if differs { Duration::from_secs(1) } else { http::PATIENCE };
-        let told = http::ask_briefly(port, &asked, exchange.lines.len(), patience);
-        if alike::alike(exchange, &told) {
+        let is_listed = reasons.contains_key(&exchange.title());
+        let timeout = if is_listed { Duration::from_secs(1) } else { http::PATIENCE };
+        let response = http::ask_briefly(port, &request, exchange.lines.len(), timeout);
+
+        if alike::alike(exchange, &response) {
             continue;
         }
-        if differs {
-            differ.push(exchange.title());
+        if is_listed {
+            known_differences.push(exchange.title());
         } else {
-            wrong.push(format!("{}\n  etcd: {exchange:?}\n  here: {told:?}", exchange.title()));
+            mismatches.push(format!("{}\n  etcd: {exchange:?}\n  tenure: {response:?}", exchange.title()));
         }
     }
-    assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
-    reasons.keys().filter(|title| !differ.contains(title)).cloned().collect()
+
+    assert!(mismatches.is_empty(), "{} responses differ:\n{}", mismatches.len(), mismatches.join("\n"));
+    reasons.keys().filter(|title| !known_differences.contains(title)).cloned().collect()
 }
 
 /// Parses the list of differences into reasons by request. Each entry is a request in backquotes,
@@ -83,18 +90,19 @@ fn replay(exchanges: Vec<Exchange>, prefix: &str, reasons: &BTreeMap<String, Str
 fn differences(text: &str) -> BTreeMap<String, String> {
     let mut reasons = BTreeMap::new();
     for part in text.split("\n- `").skip(1) {
-        let (title, why) = part.split_once("`:").expect("a request in quotes, a colon, a reason");
-        reasons.insert(title.to_owned(), why.trim().to_owned());
+        let (title, reason) = part.split_once("`:").expect("a request in quotes, a colon, a reason");
+        reasons.insert(title.to_owned(), reason.trim().to_owned());
     }
     reasons
 }
 
 #[test]
-fn a_request_is_answered_whatever_it_holds() {
+fn malformed_requests_return_4xx() {
     let server = Server::start();
     let port = server.launch.client_port;
     let large = format!(r#"{{"key":"{}"}}"#, "A".repeat(4 << 20));
     let deep = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(10_000), "}]}".repeat(10_000));
+
     for (path, body) in [
         ("/v3/kv/put", &*large),
         ("/v3/kv/txn", &*deep),
@@ -106,18 +114,24 @@ fn a_request_is_answered_whatever_it_holds() {
         ("/v3/lease/keepalive", r#"{"ID":"x"}"#),
     ] {
         let exchange = Exchange::post(path, body);
-        let told = http::ask(port, &exchange, 1);
-        assert!((400..500).contains(&told.status), "{path} {}: {told:?}", &body[..body.len().min(60)]);
+        let response = http::ask(port, &exchange, 1);
+        assert!(
+            (400..500).contains(&response.status),
+            "{path} {}: {response:?}",
+            &body[..body.len().min(60)]
+        );
     }
-    let well = http::ask(port, &Exchange::get("/health"), 1);
-    assert_eq!(well.status, 200);
+
+    let health = http::ask(port, &Exchange::get("/health"), 1);
+    assert_eq!(health.status, 200);
 }
 
 #[test]
-fn pages_and_origins() {
+fn probe_endpoints_check_path_and_method() {
     let server = Server::start();
     let port = server.launch.client_port;
     let get = |path: &str| http::ask(port, &Exchange::get(path), 1);
+
     assert_eq!(get("/readyz?verbose").lines.last().unwrap(), "readyz check passed");
     assert_eq!(get("/livez").lines, ["ok"]);
     assert_eq!(get("/readyz/linearizable_read").status, 200);
@@ -128,7 +142,7 @@ fn pages_and_origins() {
 
 /// A web page in an operator's browser can send such requests without a CORS preflight.
 #[test]
-fn pages_of_foreign_origins_change_nothing_unless_the_operator_says_so() {
+fn foreign_origins_are_rejected_unless_cors_allows_them() {
     let server = Server::start();
     let port = server.launch.client_port;
     let put = |port: u16, host: &str, origin: &str| {
@@ -136,40 +150,43 @@ fn pages_of_foreign_origins_change_nothing_unless_the_operator_says_so() {
         let headers = &format!("{origin}Content-Type: text/plain\r\n");
         Request { host, headers, ..Request::post("/v3/kv/put", body) }.send(port)
     };
-    let count =
+    let read_key =
         |port: u16| http::ask(port, &Exchange::post("/v3/kv/range", r#"{"key":"YQ=="}"#), 1).lines.concat();
-    let own = format!("127.0.0.1:{port}");
+
+    let member_host = format!("127.0.0.1:{port}");
     for (host, origin) in [
-        (&*own, "Origin: http://evil.example\r\n"),
-        (&*own, "Origin: null\r\n"),
+        (&*member_host, "Origin: http://evil.example\r\n"),
+        (&*member_host, "Origin: null\r\n"),
         ("evil.example", "Origin: http://evil.example\r\n"),
     ] {
-        let refused = put(port, host, origin);
-        assert_eq!(refused.status, 403, "{refused:?}");
-        assert!(refused.body.contains("--cors"), "{refused:?}");
-        assert_eq!(refused.header("access-control-allow-origin"), None);
-        assert!(!count(port).contains("kvs"), "{host} {origin}");
+        let rejected = put(port, host, origin);
+        assert_eq!(rejected.status, 403, "{rejected:?}");
+        assert!(rejected.body.contains("--cors"), "{rejected:?}");
+        assert_eq!(rejected.header("access-control-allow-origin"), None);
+        assert!(!read_key(port).contains("kvs"), "{host} {origin}");
     }
+
     let headers = "Origin: http://evil.example\r\n";
     let preflight = Request { method: "OPTIONS", headers, ..Request::get("/v3/kv/range") }.send(port);
     assert_eq!(preflight.status, 403, "{preflight:?}");
+
     // The member's own page is allowed, and so is a program without an `Origin` header, whatever
     // host name it uses.
-    assert_eq!(put(port, &own, &format!("Origin: http://{own}\r\n")).status, 200);
+    assert_eq!(put(port, &member_host, &format!("Origin: http://{member_host}\r\n")).status, 200);
     assert_eq!(put(port, "any.name", "").status, 200);
-    assert!(count(port).contains("kvs"));
+    assert!(read_key(port).contains("kvs"));
 
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     launch.extra = vec!["--cors=*".to_owned()];
-    let open = Server::start_as(launch, home);
-    let told = put(open.launch.client_port, "any.name", "Origin: http://evil.example\r\n");
-    assert_eq!(told.status, 200, "{told:?}");
-    assert_eq!(told.header("access-control-allow-origin"), Some("*"));
+    let permissive = Server::start_as(launch, home);
+    let response = put(permissive.launch.client_port, "any.name", "Origin: http://evil.example\r\n");
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(response.header("access-control-allow-origin"), Some("*"));
 }
 
 #[test]
-fn origins_hosts_and_the_gateway_itself_can_be_limited() {
+fn flags_restrict_origins_hosts_and_gateway() {
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     launch.extra = ["--cors=https://app.example.com", "--host-whitelist=here", "--enable-grpc-gateway=false"]
@@ -177,13 +194,15 @@ fn origins_hosts_and_the_gateway_itself_can_be_limited() {
         .to_vec();
     let server = Server::start_as(launch, home);
     let port = server.launch.client_port;
+
     let allowed = |origin: &str| {
         let headers = &format!("Origin: {origin}\r\n");
         let response = Request { headers, ..Request::get("/version") }.send(port);
-        let named = response.header("access-control-allow-origin") == Some(origin);
-        assert_eq!(response.status == 200, named, "{response:?}");
-        named
+        let has_cors_header = response.header("access-control-allow-origin") == Some(origin);
+        assert_eq!(response.status == 200, has_cors_header, "{response:?}");
+        has_cors_header
     };
+
     assert!(allowed("https://app.example.com"));
     assert!(!allowed("https://elsewhere.example.com"));
     assert_eq!(http::ask(port, &Exchange::post("/v3/kv/range", "{}"), 1).status, 404);
@@ -193,21 +212,24 @@ fn origins_hosts_and_the_gateway_itself_can_be_limited() {
 }
 
 #[test]
-fn unknown_fields_are_named_and_refused_if_the_sender_wants_that() {
+fn unknown_fields_are_reported_or_rejected_in_strict_mode() {
     let server = Server::start();
     let port = server.launch.client_port;
     let post =
         |path: &str, headers: &str, body: &str| Request { headers, ..Request::post(path, body) }.send(port);
+
     let body = r#"{"locks":[{"name":"a"}],"owner_id":"x","wait_msec":0}"#;
-    let refused = post("/v1/locks/acquire", "Prefer: handling=strict\r\n", body);
-    assert_eq!(refused.status, 400, "{refused:?}");
-    assert!(refused.body.contains("wait_msec (did you mean wait_ms?)"), "{refused:?}");
+    let rejected = post("/v1/locks/acquire", "Prefer: handling=strict\r\n", body);
+    assert_eq!(rejected.status, 400, "{rejected:?}");
+    assert!(rejected.body.contains("wait_msec (did you mean wait_ms?)"), "{rejected:?}");
+
     // The unknown field is ignored, and the response names it.
-    let told = post("/v3/kv/put", "", r#"{"key":"YQ==","vaule":"Yg=="}"#);
-    assert_eq!(told.status, 200, "{told:?}");
-    assert_eq!(told.header("tenure-unknown-fields"), Some("vaule (did you mean value?)"));
-    let told = post("/v3/kv/put", "Prefer: handling=strict\r\n", r#"{"key":"YQ==","value":"Yg=="}"#);
-    assert_eq!((told.status, told.header("tenure-unknown-fields")), (200, None), "{told:?}");
+    let response = post("/v3/kv/put", "", r#"{"key":"YQ==","vaule":"Yg=="}"#);
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(response.header("tenure-unknown-fields"), Some("vaule (did you mean value?)"));
+
+    let response = post("/v3/kv/put", "Prefer: handling=strict\r\n", r#"{"key":"YQ==","value":"Yg=="}"#);
+    assert_eq!((response.status, response.header("tenure-unknown-fields")), (200, None), "{response:?}");
 }
 
 type Socket = tokio_tungstenite::WebSocketStream<tokio::net::TcpStream>;
@@ -220,7 +242,7 @@ async fn next(socket: &mut Socket) -> String {
 }
 
 #[tokio::test]
-async fn streams_go_over_websockets_too() {
+async fn websockets_carry_streams_and_unary_calls() {
     let server = Server::start();
     let port = server.launch.client_port;
     let open = async |path: &str, origin: Option<&str>| {
@@ -231,22 +253,25 @@ async fn streams_go_over_websockets_too() {
         let connection = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         tokio_tungstenite::client_async(request, connection).await.map(|(socket, _)| socket)
     };
+
     let mut watch = open("/v3/watch", Some(&format!("http://127.0.0.1:{port}"))).await.unwrap();
     watch.send(Message::text(r#"{"create_request":{"key":"YQ=="}}"#)).await.unwrap();
     assert!(next(&mut watch).await.contains(r#""created":true"#));
+
     // A second request on the same stream.
     watch.send(Message::text(r#"{"create_request":{"key":"Yg=="}}"#)).await.unwrap();
     assert!(next(&mut watch).await.contains(r#""created":true"#));
+
     // A unary call over a WebSocket.
     let mut put = open("/v3/kv/put", None).await.unwrap();
     put.send(Message::text(r#"{"key":"Yg==","value":"Yw=="}"#)).await.unwrap();
-    let answer = next(&mut put).await;
-    assert!(answer.contains(r#""revision""#), "{answer}");
+    let response = next(&mut put).await;
+    assert!(response.contains(r#""revision""#), "{response}");
     assert!(matches!(put.next().await, Some(Ok(Message::Close(_))) | None));
     assert!(next(&mut watch).await.contains(r#""events""#));
     watch.close(None).await.unwrap();
 
-    let refused = open("/v3/watch", Some("http://evil.example")).await.unwrap_err().to_string();
-    assert!(refused.contains("403"), "{refused}");
+    let error = open("/v3/watch", Some("http://evil.example")).await.unwrap_err().to_string();
+    assert!(error.contains("403"), "{error}");
     assert!(open("/v3/nothing", None).await.unwrap_err().to_string().contains("404"));
 }

@@ -41,8 +41,8 @@ impl Exchange {
 
 /// Removes the requests that need users and roles, from enabling authentication to disabling it.
 pub fn without_users(exchanges: Vec<Exchange>) -> Vec<Exchange> {
-    let users = |exchange: &Exchange| exchange.path == "/v3/auth/enable";
-    let first = exchanges.iter().position(users).unwrap();
+    let enables_auth = |exchange: &Exchange| exchange.path == "/v3/auth/enable";
+    let first = exchanges.iter().position(enables_auth).unwrap();
     let last = exchanges.iter().rposition(|exchange| exchange.path == "/v3/auth/disable").unwrap();
     [&exchanges[..first], &exchanges[last + 1..]].concat()
 }
@@ -53,25 +53,26 @@ pub fn read(text: &str) -> Vec<Exchange> {
     for line in text.lines() {
         if ended {
             let mut words = line.splitn(3, ' ');
-            let mut word = || words.next().unwrap_or_default().to_owned();
-            let method = word();
-            let path = word();
-            let body = word();
+            let mut next_word = || words.next().unwrap_or_default().to_owned();
+            let method = next_word();
+            let path = next_word();
+            let body = next_word();
             exchanges.push(Exchange { method, path, ..Exchange::post("", &body) });
             ended = false;
             continue;
         }
+
         let exchange = exchanges.last_mut().unwrap();
-        let said = match line.split_once(STATUS) {
-            Some((said, status)) => {
+        let content = match line.split_once(STATUS) {
+            Some((content, status)) => {
                 exchange.status = status.split(' ').next().unwrap().parse().unwrap();
                 ended = true;
-                said
+                content
             }
             None => line,
         };
-        if !said.trim().is_empty() {
-            exchange.lines.push(said.trim().to_owned());
+        if !content.trim().is_empty() {
+            exchange.lines.push(content.trim().to_owned());
         }
     }
     exchanges

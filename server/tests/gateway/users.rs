@@ -1,6 +1,6 @@
 //! Replays a recording of etcd's users, roles and permissions. A request in it names its caller in
-//! brackets: a user who logged in before, or a header. Where a newer etcd answers differently, the
-//! newer answer counts, because it has closed holes since.
+//! brackets: a user who logged in before, or a header. If a newer etcd responds differently, its
+//! response is expected, because it contains security fixes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,50 +15,54 @@ use crate::{alike, differences, http};
 type Tokens = BTreeMap<String, String>;
 
 #[test]
-fn users_and_roles_are_as_etcds() {
+fn auth_responses_match_etcd_recording() {
     let reasons = differences(include_str!("differences-users.md"));
     let home = tempfile::tempdir().unwrap();
     let mut launch = Launch::alone(Launch::program_under_test(), home.path());
     launch.name = "f1".to_owned();
     launch.extra.push("--bcrypt-cost=4".to_owned());
     let server = Server::start_as(launch, home);
+
     let mut exchanges = transcript::read(&without_comments(include_str!("users-3.5.30.txt")));
     for newer in transcript::read(&without_comments(include_str!("users-3.7.4.txt"))) {
         let title = newer.title();
         let earlier = exchanges.iter_mut().rev().find(|exchange| exchange.title() == title);
         *earlier.expect("the newer recording repeats requests") = newer;
     }
-    assert!(exchanges.len() > 250, "the transcript is whole");
+    assert!(exchanges.len() > 250, "the transcript is complete");
+
     let mut tokens = Tokens::new();
-    let mut wrong = Vec::new();
-    let mut differ = Vec::new();
+    let mut mismatches = Vec::new();
+    let mut known_differences = Vec::new();
     for exchange in exchanges.iter().filter(|exchange| exchange.status != 0) {
         let (request, user) = asked(exchange, &tokens);
-        let differs = reasons.contains_key(&exchange.title());
-        let patience = if differs { Duration::from_secs(1) } else { http::PATIENCE };
-        let told = http::ask_briefly(server.launch.client_port, &request, exchange.lines.len(), patience);
-        if let Some(token) = token(&told) {
+        let is_listed = reasons.contains_key(&exchange.title());
+        let timeout = if is_listed { Duration::from_secs(1) } else { http::PATIENCE };
+        let response = http::ask_briefly(server.launch.client_port, &request, exchange.lines.len(), timeout);
+        if let Some(token) = token(&response) {
             tokens.insert(user, token);
         }
-        if alike::alike(&comparable(exchange), &comparable(&told)) {
+
+        if alike::alike(&comparable(exchange), &comparable(&response)) {
             continue;
         }
-        if differs {
-            differ.push(exchange.title());
+        if is_listed {
+            known_differences.push(exchange.title());
         } else {
-            wrong.push(format!(
-                "{}\n  etcd: {:?} {}\n  here: {:?} {}",
+            mismatches.push(format!(
+                "{}\n  etcd: {:?} {}\n  tenure: {:?} {}",
                 exchange.title(),
                 exchange.lines,
                 exchange.status,
-                told.lines,
-                told.status
+                response.lines,
+                response.status
             ));
         }
     }
-    assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
-    let stale: Vec<_> = reasons.keys().filter(|title| !differ.contains(title)).collect();
-    assert!(stale.is_empty(), "these are no differences any more: {stale:?}");
+
+    assert!(mismatches.is_empty(), "{} responses differ:\n{}", mismatches.len(), mismatches.join("\n"));
+    let stale: Vec<_> = reasons.keys().filter(|title| !known_differences.contains(title)).collect();
+    assert!(stale.is_empty(), "listed differences that no longer occur: {stale:?}");
 }
 
 fn without_comments(text: &str) -> String {
@@ -72,26 +76,29 @@ fn asked(exchange: &Exchange, tokens: &Tokens) -> (Exchange, String) {
         Some((body, caller)) => (body, caller.trim_end_matches(']')),
         None => (&*exchange.body, ""),
     };
-    let known = |user: &str| tokens.get(user).cloned().unwrap_or_else(|| panic!("{user} has logged in"));
+
+    let token_of =
+        |user: &str| tokens.get(user).cloned().unwrap_or_else(|| panic!("{user} has not logged in"));
     let header = match caller.split_once(": ") {
         Some((name, value)) => match value.split_once("<token of ") {
-            Some((scheme, user)) => format!("{name}: {scheme}{}\r\n", known(user.trim_end_matches('>'))),
+            Some((scheme, user)) => format!("{name}: {scheme}{}\r\n", token_of(user.trim_end_matches('>'))),
             None => format!("{caller}\r\n"),
         },
         None if caller.is_empty() => String::new(),
-        None => format!("Authorization: {}\r\n", known(caller)),
+        None => format!("Authorization: {}\r\n", token_of(caller)),
     };
+
     let user = serde_json::from_str::<Value>(body).ok();
     let user = user.and_then(|body| Some(body.get("name")?.as_str()?.to_owned())).unwrap_or_default();
     (Exchange { body: body.to_owned(), headers: header, ..exchange.clone() }, user)
 }
 
-fn token(answer: &Exchange) -> Option<String> {
-    let answer: Value = serde_json::from_str(answer.lines.first()?).ok()?;
-    Some(answer.get("token")?.as_str()?.to_owned())
+fn token(response: &Exchange) -> Option<String> {
+    let response: Value = serde_json::from_str(response.lines.first()?).ok()?;
+    Some(response.get("token")?.as_str()?.to_owned())
 }
 
-/// Replaces what depends on the moment: tokens, remaining times and the keys of leases.
+/// Masks the values that vary between runs: tokens, remaining times and the keys of leases.
 fn comparable(exchange: &Exchange) -> Exchange {
     let line = |line: &String| {
         let Ok(mut value) = serde_json::from_str::<Value>(line) else { return line.clone() };
@@ -101,8 +108,9 @@ fn comparable(exchange: &Exchange) -> Exchange {
             if let Some(Value::Object(error)) = fields.get_mut("error") {
                 error.retain(|name, _| name == "code" || name == "message");
             }
-            for (name, when) in [("token", "token"), ("TTL", "grantedTTL"), ("key", "key")] {
-                if fields.contains_key(when) {
+
+            for (name, if_present) in [("token", "token"), ("TTL", "grantedTTL"), ("key", "key")] {
+                if fields.contains_key(if_present) {
                     fields.insert(name.to_owned(), "ANY".into());
                 }
             }

@@ -6,7 +6,7 @@ use tenure_harness::{Cluster, free_port, get};
 use super::support::{WAITING, call, start, wait_for_log};
 
 #[test]
-fn majority_of_founders_has_all_features_and_the_last_joins_later() {
+fn founding_majority_has_all_features_before_last_joins() {
     let mut cluster = Cluster::prepared(3, &[]);
     start(&mut cluster, &[0, 1]);
     call(&cluster.members[0], "/v3/auth/role/add", &json!({"name": "shop"}));
@@ -19,7 +19,7 @@ fn majority_of_founders_has_all_features_and_the_last_joins_later() {
 }
 
 #[test]
-fn waiting_founder_names_the_others_answers_probes_and_can_be_restarted() {
+fn waiting_founder_logs_missing_peers_and_serves_probes() {
     let mut cluster = Cluster::prepared(3, &[]);
     let metrics = free_port();
     let awaited = cluster.members[1].launch.peer_url();
@@ -38,7 +38,7 @@ fn waiting_founder_names_the_others_answers_probes_and_can_be_restarted() {
 }
 
 #[test]
-fn founder_that_is_killed_while_it_registers_starts_again() {
+fn founder_killed_during_registration_can_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
     cluster.members[0].begin();
     wait_for_log(&cluster.members[0], WAITING);

@@ -24,10 +24,11 @@ fn assert_refused(member: &mut Server) {
 }
 
 #[test]
-fn wiped_member_that_starts_first_is_refused_and_can_be_replaced() {
+fn wiped_member_is_refused_and_can_be_replaced() {
     let mut cluster = Cluster::start(3);
     let id = call(&cluster.members[1], "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
     assert!(!has_key(&cluster.members[2]));
+
     cluster.members[2].stop();
     write_key(&cluster.members[0]);
     cluster.members[0].kill();
@@ -36,6 +37,7 @@ fn wiped_member_that_starts_first_is_refused_and_can_be_replaced() {
     begin_waiting(&mut cluster.members[1]);
     cluster.members[2].begin();
     assert_refused(&mut cluster.members[1]);
+
     cluster.members[0].restart();
     cluster.members[2].wait_until_ready();
     assert!(has_key(&cluster.members[2]));
@@ -49,7 +51,7 @@ fn wiped_member_that_starts_first_is_refused_and_can_be_replaced() {
 }
 
 #[test]
-fn two_wiped_members_of_five_are_refused_and_return_with_their_data() {
+fn wiped_minority_is_refused_until_data_is_restored() {
     let mut cluster = Cluster::start(5);
     write_key(&cluster.members[2]);
     cluster.members.iter_mut().for_each(Server::kill);
@@ -80,13 +82,14 @@ fn peer_that_has_applied_nothing_refuses_a_wiped_member() {
     for dir in ["wal", "state"] {
         fs::remove_dir_all(data_dir.join(dir)).unwrap();
     }
+
     begin_waiting(&mut cluster.members[0]);
     cluster.members[1].begin();
     assert_refused(&mut cluster.members[1]);
 }
 
 #[test]
-fn added_member_that_lost_its_log_or_its_directory_is_refused() {
+fn added_member_that_lost_data_is_refused() {
     let mut cluster = Cluster::start(1);
     let added = add_member(&mut cluster);
     let member = &mut cluster.members[added];
@@ -101,7 +104,7 @@ fn added_member_that_lost_its_log_or_its_directory_is_refused() {
 }
 
 #[test]
-fn wiped_majority_stops_when_the_member_with_the_data_returns() {
+fn wiped_majority_stops_when_intact_member_returns() {
     let mut cluster = Cluster::start(3);
     write_key(&cluster.members[0]);
     cluster.members[0].stop();
@@ -114,7 +117,7 @@ fn wiped_majority_stops_when_the_member_with_the_data_returns() {
 }
 
 #[test]
-fn cluster_founded_again_with_an_unused_founder_is_kept_apart() {
+fn refounded_cluster_does_not_merge_with_the_original() {
     let mut cluster = Cluster::prepared(3, &[]);
     start(&mut cluster, &[0, 1]);
     write_key(&cluster.members[0]);

@@ -1,4 +1,5 @@
-//! Tests of how members enter a cluster: founding, lost data, mixed versions and wildcard addresses.
+//! Tests of how members enter a cluster: founding, lost data, mixed versions and wildcard
+//! addresses.
 
 #![allow(clippy::unwrap_used)]
 

@@ -66,7 +66,9 @@ fn assert_same_data(members: &[Server]) {
             call(member, "/v3/cluster/member/list", &json!({}))["members"].take(),
         ]
     };
-    members[1..].iter().for_each(|member| assert_eq!(data(member), data(&members[0])));
+    for member in &members[1..] {
+        assert_eq!(data(member), data(&members[0]));
+    }
 
     // Leases cannot be read at a revision, and one may expire between two requests.
     let leases = |member| call(member, "/v3/lease/leases", &json!({}))["leases"].take();
@@ -84,7 +86,7 @@ fn level_of_log(member: &mut Server) -> u32 {
 }
 
 #[test]
-fn level_of_a_command_covers_its_operation_claims_and_nested_keys() {
+fn required_level_covers_operation_claims_and_nested_keys() {
     let required = |operation, claims| {
         level::required(&Command { operation: Some(operation), claims, ..Command::default() })
     };
@@ -118,7 +120,7 @@ async fn no_rpc_proposes_a_command_above_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_that_has_not_applied_the_level_accepts_its_commands() {
+async fn lagging_follower_accepts_commands_of_raised_level() {
     let (cluster, reported) = cluster_at_level(5, 0);
     let leader = cluster.leader().await;
     let follower = &cluster.members[(leader + 1) % 4];
@@ -126,11 +128,13 @@ async fn follower_that_has_not_applied_the_level_accepts_its_commands() {
     let role = AuthRoleAddRequest { name: "shop".into() };
     assert_eq!(client.role_add(role.clone()).await.unwrap_err().code(), Code::FailedPrecondition);
 
-    // The follower reports its level as soon as it resumes, while it still has these entries to fetch.
+    // The follower reports its level as soon as it resumes, while it still has these entries to
+    // fetch.
     follower.freeze();
     for _ in 0..12 {
         call(&cluster.members[leader], "/v3/kv/put", &json!({"key": "a2V5", "value": "A".repeat(1 << 20)}));
     }
+
     reported.store(LATEST, Ordering::Relaxed);
     follower.go_on();
     wait_for_level(&cluster, LATEST);
@@ -159,9 +163,11 @@ async fn known_level(cluster: &Cluster) -> u32 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-async fn every_rpc_leaves_members_of_an_earlier_release_with_the_same_data() {
+async fn all_rpcs_keep_earlier_release_members_consistent() {
     let mut cluster = Cluster::prepared(3, &FLAGS);
-    cluster.members[..2].iter_mut().for_each(|member| member.launch.program = earlier_release());
+    for member in &mut cluster.members[..2] {
+        member.launch.program = earlier_release();
+    }
     start(&mut cluster, &[0, 1, 2]);
     let level = known_level(&cluster).await;
     if level > 0 {
@@ -195,7 +201,7 @@ fn assert_joins_only_after_upgrade(cluster: &mut Cluster, late: usize) {
 
 #[test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-fn late_founder_of_an_earlier_release_stops_until_it_is_upgraded() {
+fn late_earlier_release_founder_stops_until_upgraded() {
     let mut cluster = Cluster::prepared(3, &[]);
     start(&mut cluster, &[0, 1]);
     assert_joins_only_after_upgrade(&mut cluster, 2);
@@ -203,7 +209,7 @@ fn late_founder_of_an_earlier_release_stops_until_it_is_upgraded() {
 
 #[test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-fn added_member_of_an_earlier_release_does_not_cost_the_quorum() {
+fn adding_earlier_release_member_keeps_quorum() {
     let mut cluster = Cluster::start(1);
     let added = add_member(&mut cluster);
     assert_joins_only_after_upgrade(&mut cluster, added);
@@ -211,9 +217,11 @@ fn added_member_of_an_earlier_release_does_not_cost_the_quorum() {
 
 #[test]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-fn member_of_an_earlier_release_that_needs_a_snapshot_is_reported() {
+fn earlier_release_member_needing_snapshot_is_reported() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-count=100", "--snapshot-catchup-entries=1"]);
-    (0..1_300).for_each(|_| write_key(&cluster.members[0]));
+    for _ in 0..1_300 {
+        write_key(&cluster.members[0]);
+    }
     let added = add_member(&mut cluster);
     cluster.members[added].launch.program = earlier_release();
     cluster.members[added].begin();

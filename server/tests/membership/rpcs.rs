@@ -1,5 +1,5 @@
-//! Calls every public RPC as `rpcs.txt` describes, and checks that the descriptors have no RPC and no
-//! field of a command that the tests of feature levels do not know.
+//! Calls every public RPC as `rpcs.txt` describes, and checks that the descriptors have no RPC and
+//! no field of a command that the tests of feature levels do not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
@@ -63,6 +63,7 @@ pub async fn call_all(member: &Server, level: u32, name: &str) {
         if !is_expected {
             unexpected.push(format!("{} {request}: {outcome:?}", line[0]));
         }
+
         if let Some((variable, pointer)) = line.get(3).and_then(|capture| capture.split_once('=')) {
             variables
                 .insert(variable, outcome.unwrap_or_default().pointer(pointer).cloned().unwrap_or_default());
@@ -130,7 +131,7 @@ fn script_covers_every_public_rpc() {
 }
 
 #[test]
-fn every_field_of_a_command_has_been_given_a_level() {
+fn every_command_field_has_a_feature_level() {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
     let mut messages = vec![pool.get_message_by_name("tenure.internal.Command").unwrap()];
     let mut names = BTreeSet::new();

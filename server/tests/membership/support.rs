@@ -10,8 +10,12 @@ pub const WAITING: &str = "is waiting for a quorum";
 
 /// Starts these members together and waits until they serve.
 pub fn start(cluster: &mut Cluster, members: &[usize]) {
-    members.iter().for_each(|member| cluster.members[*member].begin());
-    members.iter().for_each(|member| cluster.members[*member].wait_until_ready());
+    for &member in members {
+        cluster.members[member].begin();
+    }
+    for &member in members {
+        cluster.members[member].wait_until_ready();
+    }
 }
 
 pub fn wait_for_log(member: &Server, text: &str) {
@@ -40,8 +44,8 @@ pub fn call(member: &Server, path: &str, request: &Value) -> Value {
 
 /// Adds a member through member 0, without starting it.
 pub fn add_member(cluster: &mut Cluster) -> usize {
-    let present: Vec<usize> = (0..cluster.members.len()).collect();
-    let added = cluster.newcomer(&present, &[]);
+    let existing: Vec<usize> = (0..cluster.members.len()).collect();
+    let added = cluster.newcomer(&existing, &[]);
     let request = json!({"peerURLs": [cluster.members[added].launch.peer_url()]});
     call(&cluster.members[0], "/v3/cluster/member/add", &request);
     added

@@ -25,10 +25,10 @@ impl User {
 
     /// Logs in. Every user of these tests has its name as password.
     pub async fn login(server: &Server, name: &str) -> User {
-        let nobody = User::nobody(server).await;
+        let anonymous = User::nobody(server).await;
         let login = AuthenticateRequest { name: name.to_owned(), password: name.to_owned() };
-        let token = AuthClient::new(nobody.channel.clone()).authenticate(login).await.unwrap();
-        User { token: Some(token.into_inner().token.parse().unwrap()), ..nobody }
+        let token = AuthClient::new(anonymous.channel.clone()).authenticate(login).await.unwrap();
+        User { token: Some(token.into_inner().token.parse().unwrap()), ..anonymous }
     }
 
     pub fn with_token(&self, token: &str) -> User {
@@ -55,7 +55,7 @@ impl User {
 
     pub async fn change(&self, change: Change) {
         let mut auth = AuthClient::new(self.channel.clone());
-        let done = match change {
+        let result = match change {
             Change::User(name) => {
                 let add =
                     AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
@@ -95,7 +95,7 @@ impl User {
             }
             Change::Enable => auth.auth_enable(self.says(AuthEnableRequest {})).await.map(drop),
         };
-        done.unwrap();
+        result.unwrap();
     }
 }
 
@@ -122,9 +122,9 @@ const SETUP: [Change; 8] = [
 ];
 
 pub async fn set_up(server: &Server) {
-    let nobody = User::nobody(server).await;
+    let anonymous = User::nobody(server).await;
     for change in SETUP {
-        nobody.change(change).await;
+        anonymous.change(change).await;
     }
 }
 

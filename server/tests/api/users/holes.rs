@@ -1,5 +1,5 @@
-//! Holes that etcd has or had, each with a test that it is closed here. Those around certificates
-//! are in `server/tests/api/tls.rs`, and those in the checks themselves in `server/state/src/auth/`.
+//! Tests for authentication bugs that etcd has or had. Those about certificates are in
+//! `server/tests/api/tls.rs`, and those in the checks themselves in `server/state/src/auth/`.
 
 use std::time::Duration;
 
@@ -24,40 +24,43 @@ async fn attach(user: &User, id: i64, ttl: i64, key: &str) {
     KvClient::new(user.channel.clone()).put(user.says(put)).await.unwrap();
 }
 
-/// Waits until the store has no more than this number of keys, by a page that needs no login.
+/// Waits until the store has `count` keys. Reads the metrics, which need no authentication.
 fn keys_go_down_to(server: &Server, count: usize) {
     let line = format!("etcd_debugging_mvcc_keys_total {count}\n");
-    eventually("the lease ends with its key", BOUND, || {
+    eventually("the lease expires with its key", BOUND, || {
         get(server.launch.client_port, "/metrics").1.contains(&line).then_some(())
     });
 }
 
-/// An etcd that leads with such a key never ends a lease with keys: it cannot sign a token for
-/// itself.
+/// With such a key, an etcd leader never expires a lease with keys: it cannot sign its own token.
 #[tokio::test]
-async fn a_leader_that_can_only_verify_tokens_ends_leases() {
+async fn leases_expire_with_verify_only_jwt_key() {
     let keys = tempfile::tempdir().unwrap();
     let public = keys.path().join("public.pem");
     std::fs::write(&public, rcgen::KeyPair::generate().unwrap().public_key_pem()).unwrap();
     let server = started(&[&format!("--auth-token=jwt,sign-method=ES256,pub-key={}", public.display())]);
-    let early = User::nobody(&server).await;
-    early.put("stays").await.unwrap();
-    attach(&early, 7, 2, "goes").await;
+
+    let anonymous = User::nobody(&server).await;
+    anonymous.put("stays").await.unwrap();
+    attach(&anonymous, 7, 5, "goes").await;
     set_up(&server).await;
-    assert_eq!(early.put("a").await.unwrap_err().message(), "etcdserver: user name is empty");
+
+    assert_eq!(anonymous.put("a").await.unwrap_err().message(), "etcdserver: user name is empty");
     keys_go_down_to(&server, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_end_whoever_leads_and_after_restarts() {
+async fn leases_expire_after_leader_restart_with_auth() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4", "--snapshot-count=10"]);
     let leader = cluster.leader().await;
     set_up(&cluster.members[0]).await;
     let root = User::login(&cluster.members[0], "root").await.at(&cluster.members[leader]).await;
-    attach(&root, 7, 3, "goes").await;
+
+    attach(&root, 7, 5, "goes").await;
     for number in 0..20 {
         root.put(&format!("stays/{}", number % 2)).await.unwrap();
     }
+
     cluster.members[leader].kill();
     cluster.members[leader].restart();
     for member in &cluster.members {
@@ -66,33 +69,37 @@ async fn leases_end_whoever_leads_and_after_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_good_at_a_member_that_came_later() {
+async fn token_is_valid_on_member_added_later() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost=4"]);
     set_up(&cluster.members[0]).await;
     let root = User::login(&cluster.members[0], "root").await;
     let app = User::login(&cluster.members[0], "app").await;
+
     let number = cluster.newcomer(&[0], &["--bcrypt-cost=4"]);
     let add =
         MemberAddRequest { peer_urls: vec![cluster.members[number].launch.peer_url()], is_learner: false };
     ClusterClient::new(root.channel.clone()).member_add(root.says(add)).await.unwrap();
     cluster.members[number].restart();
+
     app.at(&cluster.members[number]).await.put("/app/a").await.unwrap();
 }
 
 /// In etcd, a token of `root` from before a change of its password still lists members, grants
-/// leases and changes users until it ends by itself.
+/// leases and changes users until it expires.
 #[tokio::test]
-async fn an_old_token_is_refused_by_every_kind_of_method() {
+async fn invalidated_token_is_rejected_by_every_service() {
     let server = started(&[]);
     set_up(&server).await;
     let old = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
+
     old.change(Change::Password("root", "new")).await;
     let login = AuthenticateRequest { name: "root".into(), password: "new".into() };
     let token = AuthClient::new(old.channel.clone()).authenticate(login).await.unwrap().into_inner().token;
     let delete = AuthUserDeleteRequest { name: "app".into() };
     let root = old.with_token(&token);
     AuthClient::new(root.channel.clone()).user_delete(root.says(delete)).await.unwrap();
+
     for user in [&old, &app] {
         let channel = user.channel.clone();
         let grant = user.says(LeaseGrantRequest { id: 0, ttl: 60 });
@@ -120,67 +127,73 @@ async fn an_old_token_is_refused_by_every_kind_of_method() {
 }
 
 #[tokio::test]
-async fn a_permission_for_one_key_shows_no_other() {
+async fn single_key_permission_denies_range_watch() {
     let server = started(&[]);
-    let early = User::nobody(&server).await;
-    early.change(Change::Role("one")).await;
-    early.change(Change::Allow("one", "foo", "")).await;
+    let anonymous = User::nobody(&server).await;
+    anonymous.change(Change::Role("one")).await;
+    anonymous.change(Change::Allow("one", "foo", "")).await;
     set_up(&server).await;
     User::login(&server, "root").await.change(Change::Grant("nobody", "one")).await;
     let user = User::login(&server, "nobody").await;
+
     let (requests, mut stream) = watching(&user).await;
     requests.send(watch("foo")).await.unwrap();
     assert!(next(&mut stream).await.created);
+
     for range_end in ["\0", "fop", "foo\0\0"] {
         let mut wider = watch("foo");
         if let Some(RequestUnion::CreateRequest(create)) = &mut wider.request_union {
             create.range_end = range_end.into();
         }
         requests.send(wider).await.unwrap();
-        let refused = next(&mut stream).await;
-        assert!(refused.canceled && refused.cancel_reason.ends_with("permission denied"), "{refused:?}");
+        let response = next(&mut stream).await;
+        assert!(response.canceled && response.cancel_reason.ends_with("permission denied"), "{response:?}");
     }
 }
 
 #[tokio::test]
-async fn the_keys_of_a_lease_are_told_only_to_who_may_read_them_all() {
+async fn listing_lease_keys_requires_read_permission_on_all() {
     let server = started(&[]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
     attach(&root, 7, 600, "/app/a").await;
-    let ask = || {
+    let time_to_live = || {
         let mut leases = LeaseClient::new(app.channel.clone());
         let request = app.says(LeaseTimeToLiveRequest { id: 7, keys: true });
         async move { leases.lease_time_to_live(request).await }
     };
-    assert_eq!(ask().await.unwrap().into_inner().keys, ["/app/a"]);
+
+    assert_eq!(time_to_live().await.unwrap().into_inner().keys, ["/app/a"]);
+
     let put = PutRequest { key: "other".into(), lease: 7, ..PutRequest::default() };
     KvClient::new(root.channel.clone()).put(root.says(put)).await.unwrap();
-    assert_eq!(ask().await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(time_to_live().await.unwrap_err().code(), Code::PermissionDenied);
 }
 
 /// The user of a stream is known from when it opened.
 #[tokio::test]
-async fn a_stream_outlives_its_token() {
-    let server = started(&["--auth-token-ttl=1"]);
+async fn open_stream_outlives_its_token() {
+    let server = started(&["--auth-token-ttl=3"]);
     set_up(&server).await;
     let app = User::login(&server, "app").await;
     let (requests, mut stream) = watching(&app).await;
     requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut stream).await.created);
+
     loop {
-        // Each use prolongs the token, so there is nothing to wait for but time.
-        tokio::time::sleep(Duration::from_millis(1_500)).await;
-        if app.put("/app/a").await.is_err_and(|refusal| refusal.code() == Code::Unauthenticated) {
+        // Each use extends the token, so polling more often would keep it valid.
+        tokio::time::sleep(Duration::from_millis(3_500)).await;
+        if app.put("/app/a").await.is_err_and(|status| status.code() == Code::Unauthenticated) {
             break;
         }
     }
+
     requests.send(watch("/app/b")).await.unwrap();
     loop {
-        let answer = next(&mut stream).await;
-        assert!(!answer.canceled, "{answer:?}");
-        if answer.created {
+        let response = next(&mut stream).await;
+        assert!(!response.canceled, "{response:?}");
+        if response.created {
             break;
         }
     }
@@ -188,7 +201,7 @@ async fn a_stream_outlives_its_token() {
 
 /// etcd writes a log entry and keeps a token in every member's memory for each login.
 #[tokio::test]
-async fn logins_leave_nothing_behind() {
+async fn authenticate_writes_no_log_entries() {
     let server = started(&[]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
@@ -197,6 +210,7 @@ async fn logins_leave_nothing_behind() {
         let status = root.says(StatusRequest::default());
         async move { maintenance.status(status).await.unwrap().into_inner().raft_index }
     };
+
     let before = index().await;
     for _ in 0..200 {
         User::login(&server, "app").await;

@@ -13,12 +13,13 @@ use super::callers::{Change, User, set_up, started};
 use super::{BOUND, next, watch, watching};
 
 #[tokio::test]
-async fn the_user_who_changed_a_key_is_known() {
+async fn last_changes_reports_the_author_of_each_key() {
     let mut server = started(&[]);
     User::nobody(&server).await.put("/app/early").await.unwrap();
     set_up(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
+
     for key in ["/app/a", "/app/b", "/app/c"] {
         app.put(key).await.unwrap();
     }
@@ -33,39 +34,43 @@ async fn the_user_who_changed_a_key_is_known() {
 
     for _ in 0..2 {
         let mut keys = KeysClient::new(app.at(&server).await.channel);
-        let ask = |key: &str, limit| LastChangesRequest {
+        let request = |key: &str, limit| LastChangesRequest {
             key: key.to_owned().into(),
             range_end: "/app0".into(),
             limit,
         };
-        let found = keys.last_changes(app.says(ask("/app/", 0))).await.unwrap().into_inner();
-        let told: Vec<_> =
-            found.changes.iter().map(|change| (&change.key[..], &*change.user, change.deleted)).collect();
-        let wanted: [(&[u8], &str, bool); 5] = [
+
+        let response = keys.last_changes(app.says(request("/app/", 0))).await.unwrap().into_inner();
+        let changes: Vec<_> =
+            response.changes.iter().map(|change| (&change.key[..], &*change.user, change.deleted)).collect();
+        let expected: [(&[u8], &str, bool); 5] = [
             (b"/app/a", "app", false),
             (b"/app/b", "root", false),
             (b"/app/c", "root", true),
             (b"/app/d", "app", true),
             (b"/app/early", "", false),
         ];
-        assert_eq!((told, found.more), (wanted.to_vec(), false));
-        let page = keys.last_changes(app.says(ask("/app/", 2))).await.unwrap().into_inner();
+        assert_eq!((changes, response.more), (expected.to_vec(), false));
+
+        let page = keys.last_changes(app.says(request("/app/", 2))).await.unwrap().into_inner();
         assert_eq!((page.changes.len(), page.more), (2, true));
-        let refused = keys.last_changes(app.says(ask("/", 0))).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied);
-        // It is stored, not only in memory.
+        let error = keys.last_changes(app.says(request("/", 0))).await.unwrap_err();
+        assert_eq!(error.code(), Code::PermissionDenied);
+
+        // The second round reads the authors from disk.
         server.stop();
         server.restart();
     }
 }
 
 #[tokio::test]
-async fn refusals_in_open_streams_are_logged() {
+async fn denials_in_open_streams_are_audited() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let server = started(&["--audit-log", file.path().to_str().unwrap()]);
     set_up(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
+
     let (requests, mut stream) = watching(&app).await;
     requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut stream).await.created);
@@ -73,6 +78,7 @@ async fn refusals_in_open_streams_are_logged() {
     assert!(next(&mut stream).await.canceled);
     root.change(Change::Forbid("app", "/app/", "/app0")).await;
     assert!(next(&mut stream).await.canceled);
+
     for request in [r#""request":{"key":"other","range_end":""}"#, r#""request":{"watch_id":0}"#] {
         eventually("the refusal is logged", BOUND, || {
             let log = std::fs::read_to_string(file.path()).unwrap();

@@ -14,7 +14,7 @@ async fn only_users_of_a_lock_can_acknowledge_its_revocation() {
     let root = User::login(&server, "root").await;
     root.change(Change::Allow("app", "/_tenure/lock/x/", "/_tenure/lock/x0")).await;
     let app = User::login(&server, "app").await;
-    let stranger = User::login(&server, "nobody").await;
+    let unauthorized = User::login(&server, "nobody").await;
     let mut sessions = SessionsClient::new(root.channel.clone());
     let mut locks = LocksClient::new(root.channel.clone());
 
@@ -35,7 +35,7 @@ async fn only_users_of_a_lock_can_acknowledge_its_revocation() {
         .await;
     assert_eq!(renewed.unwrap().into_inner().beats.remove(0).report.unwrap().acquisitions[0].token, token);
     let follow = FollowSessionRequest { session };
-    assert_eq!(sessions.follow(stranger.says(follow)).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(sessions.follow(unauthorized.says(follow)).await.unwrap_err().code(), Code::PermissionDenied);
     let mut reports = sessions.follow(app.says(follow)).await.unwrap().into_inner();
 
     let killed = sessions.kill(root.says(KillSessionRequest { session, ..Default::default() })).await;
@@ -45,10 +45,10 @@ async fn only_users_of_a_lock_can_acknowledge_its_revocation() {
     let end = EndAcquisitionsRequest { session, acquisition_ids: vec![1] };
     let close = CloseSessionRequest { session };
     assert_eq!(
-        sessions.end_acquisitions(stranger.says(end)).await.unwrap_err().code(),
+        sessions.end_acquisitions(unauthorized.says(end)).await.unwrap_err().code(),
         Code::PermissionDenied
     );
-    assert_eq!(sessions.close(stranger.says(close)).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(sessions.close(unauthorized.says(close)).await.unwrap_err().code(), Code::PermissionDenied);
     let inspect = || root.says(InspectLockRequest { name: "x".into(), limit: 0 });
     assert_eq!(locks.inspect(inspect()).await.unwrap().into_inner().lock.unwrap().revoked.len(), 1);
 

@@ -23,13 +23,15 @@ impl Differences {
     /// Returns the differences that apply to this client release.
     pub fn of(client: Etcd) -> Differences {
         let paragraphs = include_str!("differences.txt").split("\n\n");
-        let written = paragraphs.map(fields).filter(|fields| !fields.is_empty());
-        let mut seen = Vec::new();
-        for fields in written {
+        let entries = paragraphs.map(fields).filter(|fields| !fields.is_empty());
+
+        let mut differences = Vec::new();
+        for fields in entries {
             let field = |name: &str| {
                 fields.get(name).unwrap_or_else(|| panic!("differences.txt: no '{name}' in {fields:?}"))
             };
             assert!(!field("reason").is_empty(), "differences.txt: a difference needs a reason: {fields:?}");
+
             let mut clients = field("clients").split_whitespace();
             assert!(
                 clients
@@ -38,11 +40,13 @@ impl Differences {
                         .contains(&version)),
                 "differences.txt: unknown client in {fields:?}"
             );
+
             if clients.any(|version| version == client.version) {
-                seen.push(Difference { command: field("command").clone(), says: field("says").clone() });
+                differences
+                    .push(Difference { command: field("command").clone(), says: field("says").clone() });
             }
         }
-        Differences(seen)
+        Differences(differences)
     }
 
     pub fn reason(&self, command: &str) -> Option<&Difference> {

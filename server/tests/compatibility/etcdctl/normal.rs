@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use tenure_harness::{Finished, Launch};
 
 /// Placeholder for output lines or an exit that did not come in time.
-pub const MISSING: &str = "<in vain>";
+pub const MISSING: &str = "<timed out>";
 
 /// Fields of `-w json`, `-w fields` and the client's own log lines whose values may differ between
 /// servers.
@@ -39,7 +39,7 @@ const PRIVATE_FIELDS: &[&str] = &[
 /// Fields that depend on the time in the output of `lease timetolive`. In other outputs they
 /// contain the granted TTL and are compared.
 const REMAINING_FIELDS: &[&str] = &["ttl", "TTL"];
-/// Private field names that key-value pairs use as well, where they must be compared.
+/// Masked field names that key-value pairs use as well, where they must be compared.
 const PUBLIC_AFTER: &[&str] = &["\"Version\" : ", "\"version\":"];
 const PRIVATE_COLUMNS: &[&str] =
     &["DB SIZE", "VERSION", "RAFT TERM", "RAFT INDEX", "RAFT APPLIED INDEX", "HASH", "TOOK"];
@@ -53,12 +53,12 @@ pub struct Normaliser {
 
 impl Normaliser {
     pub fn new(launch: &Launch) -> Normaliser {
-        let own = vec![
+        let addresses = vec![
             (launch.endpoint(), "<endpoint>"),
             (format!("127.0.0.1:{}", launch.client_port), "<address>"),
             (launch.peer_url(), "<peer>"),
         ];
-        Normaliser { own, ids: BTreeMap::new() }
+        Normaliser { own: addresses, ids: BTreeMap::new() }
     }
 
     pub fn normalise(&mut self, finished: &Finished) -> String {
@@ -69,14 +69,16 @@ impl Normaliser {
 
     fn text(&mut self, text: &str) -> String {
         let mut text = text.to_owned();
-        for (own, word) in &self.own {
-            text = text.replace(own, word);
+        for (address, placeholder) in &self.own {
+            text = text.replace(address, placeholder);
         }
-        let remaining = text.contains("\"granted-ttl\"") || text.contains("\"GrantedTTL\"");
+
+        let has_remaining_ttl = text.contains("\"granted-ttl\"") || text.contains("\"GrantedTTL\"");
         let mut columns = Vec::new();
         let mut lines = String::new();
         for line in text.lines() {
-            let line = if remaining { private_fields(line, REMAINING_FIELDS) } else { line.to_owned() };
+            let line =
+                if has_remaining_ttl { private_fields(line, REMAINING_FIELDS) } else { line.to_owned() };
             lines.push_str(&self.line(&line, &mut columns));
             lines.push('\n');
         }
@@ -91,6 +93,7 @@ impl Normaliser {
         if line.starts_with('|') {
             return self.number_ids(&table_row(line, columns));
         }
+
         columns.clear();
         let line = private_fields(line, PRIVATE_FIELDS);
         let line = after(&line, "took = ");
@@ -139,15 +142,15 @@ fn tokens(text: &str) -> impl Iterator<Item = &str> {
     let mut rest = text;
     std::iter::from_fn(move || {
         let first = rest.chars().next()?;
-        let is_word = |sign: char| sign.is_alphanumeric() || sign == '_';
-        let end = rest.find(|sign| is_word(sign) != is_word(first)).unwrap_or(rest.len());
+        let is_word = |character: char| character.is_alphanumeric() || character == '_';
+        let end = rest.find(|character| is_word(character) != is_word(first)).unwrap_or(rest.len());
         let (token, after) = rest.split_at(end);
         rest = after;
         Some(token)
     })
 }
 
-/// Replaces the value after each private field's name, both in JSON (`"name":value`) and in the
+/// Replaces the value after each masked field's name, both in JSON (`"name":value`) and in the
 /// form `"Name" : value`.
 fn private_fields(line: &str, fields: &[&str]) -> String {
     let mut line = line.to_owned();
@@ -157,12 +160,13 @@ fn private_fields(line: &str, fields: &[&str]) -> String {
             // string.
             let only_text = PUBLIC_AFTER.contains(&name.as_str());
             let mut from = 0;
-            while let Some(at) = line[from..].find(&name) {
-                let start = from + at + name.len();
+            while let Some(offset) = line[from..].find(&name) {
+                let start = from + offset + name.len();
                 let end = start + value_end(&line[start..]);
                 if !only_text || line[start..].starts_with('"') {
                     line.replace_range(start..end, "#");
                 }
+
                 from = start + 1;
                 if from >= line.len() {
                     break;
@@ -198,15 +202,16 @@ fn sorted(list: &str, separator: &str) -> String {
     items.join(separator)
 }
 
-/// Hides private values in the simple output of `endpoint status` and `endpoint hashkv`, which has
-/// no field names.
+/// Masks server-specific values in the simple output of `endpoint status` and `endpoint hashkv`,
+/// which has no field names.
 fn status_line(line: &str) -> String {
     let mut cells: Vec<&str> = line.split(", ").collect();
     if !matches!(cells[0], "<endpoint>" | "<address>") {
         return line.to_owned();
     }
-    let private: &[usize] = if cells.len() == 2 { &[1] } else { &[2, 3, 6, 7, 8] };
-    for &cell in private {
+
+    let masked: &[usize] = if cells.len() == 2 { &[1] } else { &[2, 3, 6, 7, 8] };
+    for &cell in masked {
         if let Some(cell) = cells.get_mut(cell) {
             *cell = "#";
         }
@@ -220,9 +225,10 @@ fn table_row(line: &str, columns: &mut Vec<String>) -> String {
         *columns = cells.iter().map(|cell| (*cell).to_owned()).collect();
         return cells.join(" | ");
     }
-    let hidden =
+
+    let is_masked =
         |column: usize| columns.get(column).is_some_and(|name| PRIVATE_COLUMNS.contains(&name.as_str()));
     let shown: Vec<&str> =
-        cells.iter().enumerate().map(|(column, cell)| if hidden(column) { "#" } else { *cell }).collect();
+        cells.iter().enumerate().map(|(column, cell)| if is_masked(column) { "#" } else { *cell }).collect();
     shown.join(" | ")
 }

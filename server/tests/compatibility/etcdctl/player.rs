@@ -41,29 +41,30 @@ pub fn play(script: &Script, etcdctl: &Path, server: &Server) -> Vec<Heard> {
         last: String::new(),
     };
     let mut normaliser = Normaliser::new(&server.launch);
-    let mut heard = Vec::new();
+
+    let mut outputs = Vec::new();
     for step in &script.steps {
         if let Some(finished) = player.step(&step.deed) {
             player.last = finished.stdout.clone();
-            let said = normaliser.normalise(&finished);
-            heard.push(Heard { line: step.line, command: step.text.clone(), said });
+            let text = normaliser.normalise(&finished);
+            outputs.push(Heard { line: step.line, command: step.text.clone(), said: text });
         }
     }
-    heard
+    outputs
 }
 
 impl Player<'_> {
-    fn step(&mut self, deed: &Deed) -> Option<Finished> {
-        match deed {
-            Deed::Run { words, input, until } => {
-                let program = self.start(words, input);
+    fn step(&mut self, action: &Deed) -> Option<Finished> {
+        match action {
+            Deed::Run { words: args, input, until } => {
+                let program = self.start(args, input);
                 Some(match until {
                     None => program.finish(COMMAND_BOUND),
                     Some(lines) => self.interrupt(program, *lines),
                 })
             }
-            Deed::Begin { name, lines, words, input } => {
-                let mut program = self.start(words, input);
+            Deed::Begin { name, lines, words: args, input } => {
+                let mut program = self.start(args, input);
                 program.wait_for_lines(*lines, LINES_BOUND);
                 self.under_way.insert(name.clone(), program);
                 None
@@ -86,14 +87,15 @@ impl Player<'_> {
         }
     }
 
-    fn start(&self, words: &[String], input: &str) -> Program {
+    fn start(&self, args: &[String], input: &str) -> Program {
         let mut arguments = vec![
             format!("--endpoints={}", self.server.endpoint()),
             // Long timeouts, so that a busy machine causes no differences.
             "--dial-timeout=30s".to_owned(),
             "--command-timeout=60s".to_owned(),
         ];
-        arguments.extend(words.iter().map(|word| self.substitute(word)));
+        arguments.extend(args.iter().map(|word| self.substitute(word)));
+
         let mut program = Program::start(self.etcdctl, &arguments);
         program.say(&self.substitute(input));
         program
@@ -115,8 +117,8 @@ impl Player<'_> {
     /// Returns the store's revision, which the header of every response contains. Reads a key that
     /// does not exist.
     fn revision(&self) -> i64 {
-        let words = ["get", "no such key", "--write-out=fields"].map(str::to_owned);
-        let finished = self.start(&words, "").finish(COMMAND_BOUND);
+        let args = ["get", "no such key", "--write-out=fields"].map(str::to_owned);
+        let finished = self.start(&args, "").finish(COMMAND_BOUND);
         let line = finished.stdout.lines().find(|line| line.starts_with("\"Revision\""));
         line.and_then(|line| line.rsplit(' ').next()?.parse().ok())
             .unwrap_or_else(|| panic!("no revision in: {}{}", finished.stdout, finished.stderr))
@@ -127,11 +129,12 @@ impl Player<'_> {
         for (name, id) in &self.ids {
             result = result.replace(&format!("{{{name}}}"), id);
         }
+
         for (name, revision) in &self.revisions {
             result = result.replace(&format!("{{{name}}}"), &revision.to_string());
-            for more in 1..=9 {
-                result = result.replace(&format!("{{{name}+{more}}}"), &(revision + more).to_string());
-                result = result.replace(&format!("{{{name}-{more}}}"), &(revision - more).to_string());
+            for offset in 1..=9 {
+                result = result.replace(&format!("{{{name}+{offset}}}"), &(revision + offset).to_string());
+                result = result.replace(&format!("{{{name}-{offset}}}"), &(revision - offset).to_string());
             }
         }
         result

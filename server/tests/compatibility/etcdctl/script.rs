@@ -21,7 +21,7 @@ pub struct Script {
 pub struct Step {
     /// Line number for error messages, counted from 1.
     pub line: usize,
-    /// The line without its leading sign.
+    /// The line without its leading marker.
     pub text: String,
     pub deed: Deed,
 }
@@ -42,16 +42,19 @@ impl Script {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
+
             if let Some(rest) = line.strip_prefix('|') {
-                let step =
-                    steps.last_mut().unwrap_or_else(|| panic!("line {}: input for nothing", number + 1));
-                step.deed.input().push_str(&input(rest));
+                let step = steps
+                    .last_mut()
+                    .unwrap_or_else(|| panic!("line {}: input without a command", number + 1));
+                step.deed.input().push_str(&parse_input(rest));
                 continue;
             }
-            let (sign, rest) = line.split_once(' ').unwrap_or((line, ""));
-            let deed =
-                deed(sign, rest).unwrap_or_else(|| panic!("line {}: not understood: {line}", number + 1));
-            steps.push(Step { line: number + 1, text: rest.to_owned(), deed });
+
+            let (marker, rest) = line.split_once(' ').unwrap_or((line, ""));
+            let action = parse_action(marker, rest)
+                .unwrap_or_else(|| panic!("line {}: invalid step: {line}", number + 1));
+            steps.push(Step { line: number + 1, text: rest.to_owned(), deed: action });
         }
         Script { steps }
     }
@@ -71,15 +74,15 @@ impl Deed {
     }
 }
 
-fn deed(sign: &str, rest: &str) -> Option<Deed> {
+fn parse_action(marker: &str, rest: &str) -> Option<Deed> {
     let name = rest.to_owned();
-    match sign {
-        ">" => Some(Deed::Run { words: words(rest), input: String::new(), until: None }),
+    match marker {
+        ">" => Some(Deed::Run { words: split_words(rest), input: String::new(), until: None }),
         "&" => {
             let (name, rest) = rest.split_once(' ')?;
             let (lines, rest) = rest.split_once(' ')?;
             let lines = lines.parse().ok()?;
-            Some(Deed::Begin { name: name.to_owned(), lines, words: words(rest), input: String::new() })
+            Some(Deed::Begin { name: name.to_owned(), lines, words: split_words(rest), input: String::new() })
         }
         "!" => {
             let (name, lines) = rest.split_once(' ')?;
@@ -89,13 +92,13 @@ fn deed(sign: &str, rest: &str) -> Option<Deed> {
         "@" => Some(Deed::RememberRevision { name }),
         "$" => Some(Deed::RememberId { name }),
         _ => {
-            let until = sign.strip_prefix('>')?.parse().ok()?;
-            Some(Deed::Run { words: words(rest), input: String::new(), until: Some(until) })
+            let until = marker.strip_prefix('>')?.parse().ok()?;
+            Some(Deed::Run { words: split_words(rest), input: String::new(), until: Some(until) })
         }
     }
 }
 
-fn input(rest: &str) -> String {
+fn parse_input(rest: &str) -> String {
     if let Some(rest) = rest.strip_prefix("repeat ") {
         let (count, line) = rest.split_once(' ').expect("repeat COUNT LINE");
         let count: usize = count.parse().expect("repeat COUNT LINE");
@@ -109,22 +112,23 @@ fn input(rest: &str) -> String {
 
 /// Splits a line into words like a shell: spaces separate words, and single or double quotes keep
 /// text together. No other character is special.
-fn words(text: &str) -> Vec<String> {
+fn split_words(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote: Option<char> = None;
-    for sign in text.chars() {
+    for character in text.chars() {
         match quote {
-            Some(open) if sign == open => quote = None,
-            Some(_) => word.get_or_insert_default().push(sign),
-            None if sign == '\'' || sign == '"' => {
-                quote = Some(sign);
+            Some(open) if character == open => quote = None,
+            Some(_) => word.get_or_insert_default().push(character),
+            None if character == '\'' || character == '"' => {
+                quote = Some(character);
                 word.get_or_insert_default();
             }
-            None if sign == ' ' => words.extend(word.take()),
-            None => word.get_or_insert_default().push(sign),
+            None if character == ' ' => words.extend(word.take()),
+            None => word.get_or_insert_default().push(character),
         }
     }
+
     assert!(quote.is_none(), "a quote is not closed: {text}");
     words.extend(word);
     words

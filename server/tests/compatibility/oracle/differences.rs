@@ -9,7 +9,7 @@
 //!     + the line of etcd's in its place
 //!
 //! ## kv/another (not asked)
-//! Why it cannot be put to etcd at all.
+//! Why it cannot be run against etcd at all.
 //! ```
 
 use std::collections::BTreeMap;
@@ -41,15 +41,17 @@ impl Differences {
         let mut entries = BTreeMap::new();
         for section in page.split("\n## ").skip(1) {
             let (name, body) = section.split_once('\n').unwrap_or((section, ""));
-            let not_to_be_asked = name.ends_with(NOT_ASKED);
+            let skip = name.ends_with(NOT_ASKED);
             let name = name.trim_end_matches(NOT_ASKED).trim();
-            let mut entry = Entry { not_to_be_asked, ..Entry::default() };
+
+            let mut entry = Entry { not_to_be_asked: skip, ..Entry::default() };
             for line in body.lines() {
                 match line.strip_prefix("    ") {
                     Some(difference) => entry.lines.push(difference.to_string()),
                     None => entry.reason.push_str(line),
                 }
             }
+
             assert!(!entry.reason.trim().is_empty(), "{name}: a difference needs a reason");
             assert!(entries.insert(name.to_string(), entry).is_none(), "{name} is listed twice");
         }
@@ -75,25 +77,30 @@ impl Differences {
         if found == listed {
             return None;
         }
-        let shown: Vec<String> = found.iter().map(|line| format!("    {line}")).collect();
+
+        let indented: Vec<String> = found.iter().map(|line| format!("    {line}")).collect();
         Some(match (found.is_empty(), listed.is_empty()) {
-            (true, _) => format!("## {name}\nis listed as a difference, but etcd says the same: take it off"),
-            (_, true) => format!("## {name}\n\n{}", shown.join("\n")),
-            _ => format!("## {name}\n(listed otherwise)\n\n{}", shown.join("\n")),
+            (true, _) => {
+                format!("## {name}\nis listed as a difference, but etcd's output is equal: remove it")
+            }
+            (_, true) => format!("## {name}\n\n{}", indented.join("\n")),
+            _ => format!("## {name}\n(listed otherwise)\n\n{}", indented.join("\n")),
         })
     }
 
     /// Returns errors for entries whose script does not exist or was not run.
     pub fn unasked(&self) -> impl Iterator<Item = String> {
-        let unasked = self.entries.iter().filter(|(_, entry)| !entry.asked && !entry.not_to_be_asked);
-        unasked.map(|(name, _)| format!("## {name}\nis listed as a difference, but no such script was asked"))
+        let unused = self.entries.iter().filter(|(_, entry)| !entry.asked && !entry.not_to_be_asked);
+        unused.map(|(name, _)| format!("## {name}\nis listed as a difference, but no such script was run"))
     }
 }
 
 /// Returns the lines that are only in one of the two texts, in order. Where a line changed, ours
 /// comes first.
 fn differing(ours: &str, theirs: &str) -> Vec<String> {
-    let (ours, theirs): (Vec<&str>, Vec<&str>) = (ours.lines().collect(), theirs.lines().collect());
+    let ours: Vec<&str> = ours.lines().collect();
+    let theirs: Vec<&str> = theirs.lines().collect();
+
     // `common[i][j]` is the length of the longest common subsequence of `ours[i..]` and
     // `theirs[j..]`.
     let mut common = vec![vec![0usize; theirs.len() + 1]; ours.len() + 1];
@@ -106,6 +113,7 @@ fn differing(ours: &str, theirs: &str) -> Vec<String> {
             };
         }
     }
+
     let mut i = 0;
     let mut j = 0;
     let mut lines = Vec::new();
@@ -124,17 +132,17 @@ fn differing(ours: &str, theirs: &str) -> Vec<String> {
 }
 
 #[test]
-fn only_what_is_listed_may_differ_and_what_is_listed_must() {
+fn differences_must_match_the_list_exactly() {
     let page = "# Page\n\n## a/listed\nWhy.\n\n    - ours\n    + theirs\n\n## a/never (not asked)\nWhy.\n\n## a/gone\nWhy.\n";
-    let judge = |name, ours, theirs| Differences::parse(page).judge(name, ours, theirs);
-    assert_eq!(judge("a/listed", "x\nours\ny", "x\ntheirs\ny"), None);
-    assert_eq!(judge("a/plain", "x", "x"), None);
-    assert!(judge("a/plain", "x", "y").unwrap().contains("    - x\n    + y"));
-    assert!(judge("a/listed", "x", "x").unwrap().contains("take it off"));
-    assert!(judge("a/listed", "ours", "others").unwrap().contains("listed otherwise"));
+    let check = |name, ours, theirs| Differences::parse(page).judge(name, ours, theirs);
+    assert_eq!(check("a/listed", "x\nours\ny", "x\ntheirs\ny"), None);
+    assert_eq!(check("a/plain", "x", "x"), None);
+    assert!(check("a/plain", "x", "y").unwrap().contains("    - x\n    + y"));
+    assert!(check("a/listed", "x", "x").unwrap().contains("remove it"));
+    assert!(check("a/listed", "ours", "others").unwrap().contains("listed otherwise"));
 
     let mut differences = Differences::parse(page);
     assert!(!differences.can_ask("a/never") && differences.can_ask("a/gone"));
     differences.judge("a/listed", "ours", "theirs");
-    assert_eq!(differences.unasked().count(), 1, "a/gone is no script");
+    assert_eq!(differences.unasked().count(), 1, "there is no script a/gone");
 }

@@ -33,12 +33,12 @@ const TTL_S: i64 = 3_600;
 const REVISIONS: i64 = 36;
 
 #[test]
-fn etcd_says_what_the_core_says_to_random_commands() {
+fn etcd_matches_state_machine_on_random_commands() {
     compare_with(&NEW.server());
 }
 
 #[test]
-fn our_server_says_what_the_core_says_to_random_commands() {
+fn tenure_matches_state_machine_on_random_commands() {
     compare_with(&Launch::program_under_test());
 }
 
@@ -51,6 +51,7 @@ fn compare_with(program: &Path) {
         let remote = runtime.block_on(Remote::connect(server.endpoint(), ANSWER_BOUND));
         Conversation::new(remote).first_difference(*seed, commands)
     });
+
     for (seed, difference) in differences {
         assert!(difference.is_none(), "repeat with TENURE_SEED={seed}: {}", difference.unwrap());
     }
@@ -72,8 +73,9 @@ impl Conversation {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&seed.to_le_bytes());
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
-        let mut chance = TestRunner::new_with_rng(Config::default(), rng);
-        let (commands, ranges) = (commands::well_formed(), commands::ranges());
+        let mut runner = TestRunner::new_with_rng(Config::default(), rng);
+        let commands = commands::well_formed();
+        let ranges = commands::ranges();
 
         for (_, create) in live() {
             let difference = self.watch(create);
@@ -81,25 +83,29 @@ impl Conversation {
                 return difference;
             }
         }
-        let mut asked = 0;
-        while asked < commands_max {
-            let behind = (self.revision - REVISIONS).max(0);
-            let command = commands.new_tree(&mut chance).unwrap().current();
-            let Some(operation) = command.operation.and_then(|operation| askable(operation, behind)) else {
+
+        let mut executed = 0;
+        while executed < commands_max {
+            let offset = (self.revision - REVISIONS).max(0);
+            let command = commands.new_tree(&mut runner).unwrap().current();
+            let Some(operation) = command.operation.and_then(|operation| askable(operation, offset)) else {
                 continue;
             };
-            asked += 1;
+
+            executed += 1;
             let difference = self.ask(&operation);
             if difference.is_some() {
                 return difference;
             }
-            let mut range = ranges.new_tree(&mut chance).unwrap().current();
-            aim_range(&mut range, behind);
+
+            let mut range = ranges.new_tree(&mut runner).unwrap().current();
+            aim_range(&mut range, offset);
             let difference = self.both("a read", &range, |peer| show::get(&peer.range(range.clone())));
             if difference.is_some() {
                 return difference;
             }
         }
+
         let from = self.compacted + 1;
         let difference = self.both("history", &from, |peer| history(peer, from));
         difference.or_else(|| self.lived())
@@ -123,9 +129,10 @@ impl Conversation {
         let range_end = Bytes::new();
         let put = PutRequest { key: key.clone(), ..Default::default() };
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-        let ended = self.ask(&Operation::Put(put)).or_else(|| self.ask(&Operation::DeleteRange(delete)));
+        let difference = self.ask(&Operation::Put(put)).or_else(|| self.ask(&Operation::DeleteRange(delete)));
+
         let last = self.revision;
-        ended.or_else(|| {
+        difference.or_else(|| {
             live().into_iter().find_map(|(before_last, create)| {
                 let stream = format!("{create:?}");
                 self.both("live", &create, |peer| events_up_to(peer, &stream, last - before_last))
@@ -153,9 +160,10 @@ impl Conversation {
             | Operation::AuthChange(_)
             | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_) => {
-                unreachable!("not askable")
+                unreachable!("clients cannot send this operation")
             }
         });
+
         self.revision = self.core.solo.revision().0;
         self.compacted = self.core.solo.machine().compacted().0;
         difference
@@ -163,13 +171,13 @@ impl Conversation {
 
     fn both(
         &mut self,
-        what: &str,
+        description: &str,
         request: &dyn std::fmt::Debug,
-        ask: impl Fn(&mut dyn Peer) -> String,
+        call: impl Fn(&mut dyn Peer) -> String,
     ) -> Option<String> {
-        let ours = ask(&mut self.core);
-        let theirs = ask(&mut self.server);
-        (ours != theirs).then(|| format!("{what}, {request:?}\n- {ours}\n+ {theirs}"))
+        let ours = call(&mut self.core);
+        let theirs = call(&mut self.server);
+        (ours != theirs).then(|| format!("{description}, {request:?}\n- {ours}\n+ {theirs}"))
     }
 }
 
@@ -177,14 +185,14 @@ impl Conversation {
 /// the watch's last event.
 fn live() -> [(i64, WatchCreateRequest); 3] {
     let everything = || WatchCreateRequest { range_end: Bytes::from_static(&[0]), ..Default::default() };
-    let some = WatchCreateRequest {
+    let puts = WatchCreateRequest {
         key: Bytes::from_static(b"ab"),
         range_end: Bytes::from_static(b"c"),
         filters: vec![FilterType::Nodelete as i32],
         ..Default::default()
     };
     let deletions = WatchCreateRequest { filters: vec![FilterType::Noput as i32], ..everything() };
-    [(0, everything()), (1, some), (0, deletions)]
+    [(0, everything()), (1, puts), (0, deletions)]
 }
 
 /// Returns a watch's events up to the revision `last`. They are joined, because the server may
@@ -192,11 +200,11 @@ fn live() -> [(i64, WatchCreateRequest); 3] {
 fn events_up_to(peer: &mut dyn Peer, stream: &str, last: i64) -> String {
     let mut events = Vec::new();
     while events.last().and_then(|event: &Event| event.kv.as_ref()).is_none_or(|kv| kv.mod_revision < last) {
-        let said = peer.receive(stream, 1);
-        if said.is_empty() {
+        let responses = peer.receive(stream, 1);
+        if responses.is_empty() {
             break;
         }
-        events.extend(said.into_iter().flat_map(|response| response.events));
+        events.extend(responses.into_iter().flat_map(|response| response.events));
     }
     show::watch(&[WatchResponse { events, ..Default::default() }], 1)
 }
@@ -211,17 +219,18 @@ fn history(peer: &mut dyn Peer, from: i64) -> String {
         ..Default::default()
     };
     peer.send("history", WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-    let said = peer.receive("history", 2);
-    said.iter().map(|response| show::watch(std::slice::from_ref(response), 1)).collect()
+
+    let responses = peer.receive("history", 2);
+    responses.iter().map(|response| show::watch(std::slice::from_ref(response), 1)).collect()
 }
 
 /// Shifts the command to the current revisions. Returns `None` if clients cannot send it or if etcd
 /// is known to answer differently.
-fn askable(operation: Operation, behind: i64) -> Option<Operation> {
+fn askable(operation: Operation, offset: i64) -> Option<Operation> {
     match operation {
         Operation::Put(_) | Operation::DeleteRange(_) => Some(operation),
         Operation::Txn(mut txn) => {
-            aim_txn(&mut txn, behind);
+            aim_txn(&mut txn, offset);
             if deletes(&txn) {
                 keep_nothing(&mut txn);
             }
@@ -229,7 +238,7 @@ fn askable(operation: Operation, behind: i64) -> Option<Operation> {
             check::txn(&txn, 128).is_ok().then_some(Operation::Txn(txn))
         }
         Operation::Compact(mut compact) => {
-            aim(&mut compact.revision, behind);
+            aim(&mut compact.revision, offset);
             (compact.revision > 0).then_some(Operation::Compact(compact))
         }
         Operation::LeaseGrant(mut grant) => {
@@ -248,20 +257,21 @@ fn askable(operation: Operation, behind: i64) -> Option<Operation> {
     }
 }
 
-fn aim_txn(txn: &mut TxnRequest, behind: i64) {
+fn aim_txn(txn: &mut TxnRequest, offset: i64) {
     for compare in &mut txn.compare {
         let operand = &mut compare.target_union;
-        if let Some(TargetUnion::CreateRevision(it) | TargetUnion::ModRevision(it)) = operand {
-            aim(it, behind);
+        if let Some(TargetUnion::CreateRevision(revision) | TargetUnion::ModRevision(revision)) = operand {
+            aim(revision, offset);
         }
     }
+
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestRange(range)) => {
-                aim_range(range, behind);
+                aim_range(range, offset);
                 range.revision = range.revision.max(0);
             }
-            Some(Request::RequestTxn(nested)) => aim_txn(nested, behind),
+            Some(Request::RequestTxn(nested)) => aim_txn(nested, offset),
             _ => {}
         }
     }
@@ -287,19 +297,20 @@ fn keep_nothing(txn: &mut TxnRequest) {
     }
 }
 
-fn aim_range(range: &mut RangeRequest, behind: i64) {
-    aim(&mut range.revision, behind);
-    aim(&mut range.min_mod_revision, behind);
-    aim(&mut range.max_mod_revision, behind);
-    aim(&mut range.min_create_revision, behind);
-    aim(&mut range.max_create_revision, behind);
+fn aim_range(range: &mut RangeRequest, offset: i64) {
+    aim(&mut range.revision, offset);
+    aim(&mut range.min_mod_revision, offset);
+    aim(&mut range.max_mod_revision, offset);
+    aim(&mut range.min_create_revision, offset);
+    aim(&mut range.max_create_revision, offset);
+
     // Tenure refuses unknown numbers here, but etcd 3.5.1 crashes.
     range.sort_order %= 3;
     range.sort_target %= 5;
 }
 
-fn aim(revision: &mut i64, behind: i64) {
+fn aim(revision: &mut i64, offset: i64) {
     if *revision > 0 {
-        *revision += behind;
+        *revision += offset;
     }
 }

@@ -42,9 +42,9 @@ struct Stream {
 }
 
 impl Remote {
-    pub async fn connect(endpoint: String, bound: Duration) -> Remote {
-        let endpoint = Endpoint::from_shared(endpoint).expect("the harness gives a URL").timeout(bound);
-        let channel = endpoint.connect().await.expect("the server said that it serves");
+    pub async fn connect(endpoint: String, timeout: Duration) -> Remote {
+        let endpoint = Endpoint::from_shared(endpoint).expect("the harness gives a URL").timeout(timeout);
+        let channel = endpoint.connect().await.expect("cannot connect to the server");
         Remote { runtime: Handle::current(), channel, streams: BTreeMap::new() }
     }
 
@@ -57,18 +57,19 @@ impl Remote {
     }
 
     fn open(&self) -> Stream {
-        let (requests, asked) = mpsc::unbounded_channel();
-        let (said, responses) = mpsc::unbounded_channel();
+        let (requests, request_receiver) = mpsc::unbounded_channel();
+        let (response_sender, responses) = mpsc::unbounded_channel();
         let mut client = WatchClient::new(self.channel.clone());
+
         self.runtime.spawn(async move {
             // etcd sends the response headers only with its first message.
-            let mut stream = match client.watch(UnboundedReceiverStream::new(asked)).await {
+            let mut stream = match client.watch(UnboundedReceiverStream::new(request_receiver)).await {
                 Ok(response) => response.into_inner(),
-                Err(status) => return drop(said.send(Err(status))),
+                Err(status) => return drop(response_sender.send(Err(status))),
             };
             while let Some(response) = stream.message().await.transpose() {
                 let ended = response.is_err();
-                if said.send(response).is_err() || ended {
+                if response_sender.send(response).is_err() || ended {
                     return;
                 }
             }
@@ -112,10 +113,10 @@ impl Peer for Remote {
     }
 
     fn keep_alive(&mut self, id: i64) -> Answer<LeaseKeepAliveResponse> {
-        let once = tokio_stream::once(LeaseKeepAliveRequest { id });
+        let request = tokio_stream::once(LeaseKeepAliveRequest { id });
         let mut client = self.lease();
         self.runtime.block_on(async {
-            let mut stream = answer(client.lease_keep_alive(once).await)?;
+            let mut stream = answer(client.lease_keep_alive(request).await)?;
             let response = stream.message().await.map_err(text)?;
             response.ok_or_else(|| "the stream ended without an answer".to_string())
         })
@@ -138,15 +139,16 @@ impl Peer for Remote {
 
     fn receive(&mut self, stream: &str, count: usize) -> Vec<WatchResponse> {
         let Some(stream) = self.streams.get_mut(stream) else { return Vec::new() };
+
         let mut received = Vec::new();
         self.runtime.block_on(async {
             loop {
-                let bound = match count {
+                let timeout = match count {
                     0 => SILENCE,
                     _ if received.len() < count => WATCH_BOUND,
                     _ => BREATH,
                 };
-                match tokio::time::timeout(bound, stream.responses.recv()).await {
+                match tokio::time::timeout(timeout, stream.responses.recv()).await {
                     Ok(Some(Ok(response))) => received.push(response),
                     Ok(Some(Err(status))) => panic!("the watch stream ended: {status}"),
                     Ok(None) | Err(_) => return,
@@ -157,7 +159,7 @@ impl Peer for Remote {
     }
 
     fn advance(&mut self, _ms: u64) {
-        unreachable!("scripts that turn the clock are left out")
+        unreachable!("scripts that advance the clock are left out")
     }
 
     fn restart(&mut self) -> Result<(), String> {

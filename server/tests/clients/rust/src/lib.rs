@@ -1,5 +1,5 @@
-//! Connection of the tests to the server named by `ENDPOINT`, for instance `http://127.0.0.1:2379`. The tests share that server, so
-//! each keeps to keys below a prefix of its own.
+//! Connects the tests to the server named by `ENDPOINT`, for instance `http://127.0.0.1:2379`. The
+//! tests share that server, so each uses its own key prefix.
 
 use etcd_client::{Client, Error};
 

@@ -4,11 +4,12 @@ use etcd_client::{AlarmAction, AlarmType, Error};
 use tenure_foreign_clients::connect;
 
 #[tokio::test]
-async fn the_status_names_the_leader_and_the_log() -> Result<(), Error> {
+async fn status_reports_leader_and_raft_index() -> Result<(), Error> {
     let mut client = connect().await?;
     let before = client.status().await?;
     client.put("maintenance/status", "1", None).await?;
     let after = client.status().await?;
+
     assert_eq!(after.leader(), after.header().unwrap().member_id());
     assert!(after.raft_index() > before.raft_index());
     assert!(after.raft_applied_index() <= after.raft_index());
@@ -19,7 +20,7 @@ async fn the_status_names_the_leader_and_the_log() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn there_is_one_member_and_it_is_the_leader() -> Result<(), Error> {
+async fn member_list_contains_only_the_leader() -> Result<(), Error> {
     let mut client = connect().await?;
     let list = client.member_list().await?;
     let [member] = list.members() else { panic!("{list:?}") };
@@ -30,7 +31,7 @@ async fn there_is_one_member_and_it_is_the_leader() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn there_is_no_alarm() -> Result<(), Error> {
+async fn alarm_list_is_empty() -> Result<(), Error> {
     let mut client = connect().await?;
     let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None).await?;
     assert!(alarms.alarms().is_empty());
@@ -38,7 +39,7 @@ async fn there_is_no_alarm() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn the_hash_of_a_revision_does_not_change() -> Result<(), Error> {
+async fn hash_of_past_revision_is_stable() -> Result<(), Error> {
     let mut client = connect().await?;
     let revision = client.put("maintenance/hash", "1", None).await?.header().unwrap().revision();
     let hash = client.hash_kv(revision).await?.hash();
@@ -48,7 +49,7 @@ async fn the_hash_of_a_revision_does_not_change() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn defragmenting_loses_nothing() -> Result<(), Error> {
+async fn defragment_preserves_data() -> Result<(), Error> {
     let mut client = connect().await?;
     client.put("maintenance/defragment", "kept", None).await?;
     client.defragment().await?;

@@ -5,27 +5,27 @@ use std::time::Duration;
 use etcd_client::{Client, Error, EventType, WatchFilterType, WatchOptions, WatchResponse, WatchStream};
 use tenure_foreign_clients::connect;
 
-type Told = (EventType, String, String);
+type Change = (EventType, String, String);
 
-/// The next response; a server that says nothing fails the test instead of hanging it.
+/// Returns the next response. Panics after 30 seconds without one.
 async fn next(stream: &mut WatchStream) -> Result<WatchResponse, Error> {
     let message = tokio::time::timeout(Duration::from_secs(30), stream.message());
     Ok(message.await.expect("no response within 30 s")?.expect("the stream ended"))
 }
 
 /// Receives `count` events, in any number of responses.
-async fn events(stream: &mut WatchStream, count: usize) -> Result<Vec<Told>, Error> {
-    let mut told = Vec::new();
-    while told.len() < count {
+async fn events(stream: &mut WatchStream, count: usize) -> Result<Vec<Change>, Error> {
+    let mut changes = Vec::new();
+    while changes.len() < count {
         for event in next(stream).await?.events() {
             let pair = event.kv().unwrap();
-            told.push((event.event_type(), pair.key_str()?.to_owned(), pair.value_str()?.to_owned()));
+            changes.push((event.event_type(), pair.key_str()?.to_owned(), pair.value_str()?.to_owned()));
         }
     }
-    Ok(told)
+    Ok(changes)
 }
 
-fn told(kind: EventType, key: &str, value: &str) -> Told {
+fn change(kind: EventType, key: &str, value: &str) -> Change {
     (kind, key.to_owned(), value.to_owned())
 }
 
@@ -34,34 +34,38 @@ async fn put(client: &mut Client, key: &str, value: &str) -> Result<i64, Error> 
 }
 
 #[tokio::test]
-async fn a_watch_tells_what_happens_from_now_on() -> Result<(), Error> {
+async fn watch_starts_at_current_revision() -> Result<(), Error> {
     let mut client = connect().await?;
     put(&mut client, "watch/now/a", "before").await?;
     let mut stream = client.watch("watch/now/", Some(WatchOptions::new().with_prefix())).await?;
     let created = next(&mut stream).await?;
     assert!(created.created() && created.events().is_empty());
+
     put(&mut client, "watch/now/a", "1").await?;
     put(&mut client, "watch/now/b", "2").await?;
     client.delete("watch/now/a", None).await?;
+
     let expected = [
-        told(EventType::Put, "watch/now/a", "1"),
-        told(EventType::Put, "watch/now/b", "2"),
-        told(EventType::Delete, "watch/now/a", ""),
+        change(EventType::Put, "watch/now/a", "1"),
+        change(EventType::Put, "watch/now/b", "2"),
+        change(EventType::Delete, "watch/now/a", ""),
     ];
     assert_eq!(events(&mut stream, 3).await?, expected);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_watch_tells_history_and_then_goes_on() -> Result<(), Error> {
+async fn watch_replays_history_then_streams_changes() -> Result<(), Error> {
     let mut client = connect().await?;
     let first = put(&mut client, "watch/past", "1").await?;
     put(&mut client, "watch/past", "2").await?;
+
     let options = WatchOptions::new().with_start_revision(first).with_prev_key();
     let mut stream = client.watch("watch/past", Some(options)).await?;
     assert!(next(&mut stream).await?.created());
-    let history = [told(EventType::Put, "watch/past", "1"), told(EventType::Put, "watch/past", "2")];
+    let history = [change(EventType::Put, "watch/past", "1"), change(EventType::Put, "watch/past", "2")];
     assert_eq!(events(&mut stream, 2).await?, history);
+
     put(&mut client, "watch/past", "3").await?;
     let response = next(&mut stream).await?;
     let event = &response.events()[0];
@@ -73,14 +77,15 @@ async fn a_watch_tells_history_and_then_goes_on() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn filters_leave_events_out() -> Result<(), Error> {
+async fn watch_filter_omits_events() -> Result<(), Error> {
     let mut client = connect().await?;
     let options = WatchOptions::new().with_filters([WatchFilterType::NoPut]);
     let mut stream = client.watch("watch/filter", Some(options)).await?;
     assert!(next(&mut stream).await?.created());
+
     put(&mut client, "watch/filter", "1").await?;
     client.delete("watch/filter", None).await?;
-    assert_eq!(events(&mut stream, 1).await?, [told(EventType::Delete, "watch/filter", "")]);
+    assert_eq!(events(&mut stream, 1).await?, [change(EventType::Delete, "watch/filter", "")]);
     Ok(())
 }
 
@@ -91,14 +96,17 @@ async fn one_stream_carries_several_watches() -> Result<(), Error> {
     let first = next(&mut stream).await?;
     assert!(first.created());
     assert_eq!(first.watch_id(), 7);
+
     stream.watch("watch/many/b", Some(WatchOptions::new().with_watch_id(9))).await?;
     assert_eq!(next(&mut stream).await?.watch_id(), 9);
     put(&mut client, "watch/many/b", "1").await?;
     assert_eq!(next(&mut stream).await?.watch_id(), 9);
+
     stream.cancel(9).await?;
     let canceled = next(&mut stream).await?;
     assert!(canceled.canceled());
     assert_eq!(canceled.watch_id(), 9);
+
     put(&mut client, "watch/many/b", "2").await?;
     put(&mut client, "watch/many/a", "3").await?;
     let response = next(&mut stream).await?;
@@ -107,12 +115,13 @@ async fn one_stream_carries_several_watches() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn progress_is_told_on_request() -> Result<(), Error> {
+async fn watch_reports_progress_on_request() -> Result<(), Error> {
     let mut client = connect().await?;
     let mut stream = client.watch("watch/progress", None).await?;
     assert!(next(&mut stream).await?.created());
     let revision = put(&mut client, "watch/other", "1").await?;
-    // A server that has not caught up may stay silent or name an earlier revision; then a client asks again.
+
+    // A server that has not caught up may not respond or report an earlier revision, so retry.
     loop {
         stream.request_progress().await?;
         let message = tokio::time::timeout(Duration::from_secs(1), stream.message()).await;
