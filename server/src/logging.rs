@@ -2,7 +2,7 @@
 //! (`level`, `ts`, `caller`, `msg`, then the event's own fields) or plain text. `config` reads the
 //! flags that choose between them.
 //!
-//! The subscriber reads the calendar time for each line. That time is used for nothing else.
+//! The subscriber reads the wall clock for each line. That time is used for nothing else.
 
 mod queue;
 
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tracing::field::{Field, Visit};
-use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
+use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
@@ -38,9 +38,9 @@ pub struct Settings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// For reading with one's own eyes.
+    /// Human-readable text.
     Console,
 }
 
@@ -54,13 +54,11 @@ pub enum Output {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error(
-        "cannot open the log file {path}: {source}; give --log-outputs a path this user may write, or stderr"
-    )]
+    #[error("cannot open the log file {path}: {source}; set --log-outputs to a writable path or to stderr")]
     Open { path: PathBuf, source: io::Error },
-    #[error("log lines already have a destination; logging::start runs once a process")]
+    #[error("logging is already initialized in this process")]
     AlreadyStarted,
-    #[error("cannot start a thread for the log: {0}; raise the limit of tasks")]
+    #[error("cannot start the logging thread: {0}; raise the task limit")]
     Thread(io::Error),
 }
 
@@ -73,19 +71,18 @@ pub fn start(settings: &Settings) -> Result<(), Error> {
         queues.push(Queue::start(move |line| drop(sink.write_all(line))).map_err(Error::Thread)?);
     }
 
-    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(Arc::new(Tee(queues)));
+    let base_layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(Arc::new(Tee(queues)));
     let layer = match settings.format {
-        Format::Json => lines.event_format(JsonLine).boxed(),
-        Format::Console => lines.compact().boxed(),
+        Format::Json => base_layer.event_format(JsonLine).boxed(),
+        Format::Console => base_layer.compact().boxed(),
     };
+
+    // The filter is global and static, so a disabled call site costs one atomic load.
     tracing_subscriber::registry()
-        .with(layer.with_filter(levels(settings.level)))
+        .with(layer)
+        .with(levels(settings.level))
         .try_init()
-        .map_err(|_| Error::AlreadyStarted)?;
-    if settings.level > STATIC_MAX_LEVEL {
-        tracing::warn!(asked = %settings.level, most = %STATIC_MAX_LEVEL, "this build holds no finer log lines");
-    }
-    Ok(())
+        .map_err(|_| Error::AlreadyStarted)
 }
 
 /// Writes the line that says why this process ends. It bypasses the subscriber, which may not exist
@@ -112,25 +109,29 @@ impl LastWords {
     }
 
     /// Writes why the process ends.
-    pub fn say(&self, why: &str) {
+    pub fn say(&self, reason: &str) {
         match self.format {
-            Format::Json => self.write(&json_line("fatal", why, &[])),
-            Format::Console => self.write(&format!("tenured: {why}\n")),
+            Format::Json => self.write(&json_line("fatal", reason, &[])),
+            Format::Console => self.write(&format!("tenured: {reason}\n")),
         }
     }
 
     /// Reports panics in the log's format, after the lines that are still queued.
     pub fn report_panics(self) {
         std::panic::set_hook(Box::new(move |panic| {
-            let why = panic.payload_as_str().unwrap_or("a value that is no text");
-            let place = panic.location().map(|at| format!("{}:{}", last_two_parts(at.file()), at.line()));
+            let reason = panic.payload_as_str().unwrap_or("non-string panic payload");
+            let location = panic
+                .location()
+                .map(|location| format!("{}:{}", last_two_parts(location.file()), location.line()));
             let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
             let backtrace = Backtrace::capture();
-            let mut fields = vec![("caller", place.unwrap_or_default()), ("thread", thread)];
+
+            let mut fields = vec![("caller", location.unwrap_or_default()), ("thread", thread)];
             if backtrace.status() == BacktraceStatus::Captured {
                 fields.push(("stacktrace", backtrace.to_string()));
             }
-            let message = format!("a defect of this server: {why}; please report it");
+
+            let message = format!("internal error: {reason}; please report this bug");
             match self.format {
                 Format::Json => self.write(&json_line("panic", &message, &fields)),
                 Format::Console => {
@@ -163,7 +164,7 @@ pub fn read_secret(path: &Path) -> io::Result<String> {
     std::fs::read_to_string(path)
 }
 
-/// The audit log, one JSON object a line. Lines are appended in whole, so a file can be rotated by
+/// The audit log, one JSON object per line. Lines are appended whole, so a file can be rotated by
 /// copying and truncating it.
 #[derive(Debug)]
 pub struct AuditLog {
@@ -183,10 +184,11 @@ impl AuditLog {
 
     /// Writes an entry with the current time.
     pub fn write(&self, entry: serde_json::Map<String, serde_json::Value>) {
-        let mut ts = String::new();
-        let _ = SystemTime.format_time(&mut Writer::new(&mut ts));
+        let mut timestamp = String::new();
+        let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
         let entry = serde_json::Value::Object(entry).to_string();
-        let line = format!("{{\"ts\":\"{ts}\",{}\n", &entry[1..]);
+        let line = format!("{{\"ts\":\"{timestamp}\",{}\n", &entry[1..]);
+
         if !self.queue.push(line.as_bytes()) {
             AuditLog::report(&"the file is blocked", &line);
         }
@@ -200,13 +202,15 @@ impl AuditLog {
 
 /// Returns a line with etcd's keys, including the line break.
 fn json_line(level: &str, message: &str, fields: &[(&str, String)]) -> String {
-    let mut ts = String::new();
-    let _ = SystemTime.format_time(&mut Writer::new(&mut ts));
+    let mut timestamp = String::new();
+    let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     let fields: String =
         fields.iter().map(|(key, value)| format!(",{}:{}", quoted(key), quoted(value))).collect();
-    format!("{{\"level\":\"{level}\",\"ts\":\"{ts}\",\"msg\":{}{fields}}}\n", quoted(message))
+    format!("{{\"level\":\"{level}\",\"ts\":\"{timestamp}\",\"msg\":{}{fields}}}\n", quoted(message))
 }
 
+/// Modules that warn about each failed message to a peer that is down. `raft/network.rs` reports
+/// that once.
 const TIRELESS: [&str; 4] = [
     "openraft::core::heartbeat",
     "openraft::core::raft_core",
@@ -214,22 +218,16 @@ const TIRELESS: [&str; 4] = [
     "openraft::replication",
 ];
 
-/// Returns the level for each crate. Libraries use info for messages to their own developers, so
-/// only their warnings are logged. If the level is debug or finer, their info messages are logged
-/// too.
-fn levels(ours: LevelFilter) -> Targets {
-    let theirs = if ours >= LevelFilter::DEBUG { LevelFilter::INFO } else { ours.min(LevelFilter::WARN) };
-    // These modules warn about each failed heartbeat and message to a peer that is down.
-    // `raft/network.rs` reports that once.
-    let tireless = if ours >= LevelFilter::DEBUG { LevelFilter::INFO } else { ours.min(LevelFilter::ERROR) };
-    // This module logs an error for each call that arrives while a member stops. `serve.rs` reports
-    // all other reasons for stopping.
-    let stopping = if ours >= LevelFilter::DEBUG { LevelFilter::INFO } else { LevelFilter::OFF };
+/// Returns a filter that applies `level` to Tenure's crates. Libraries log at most warnings, even
+/// at debug level: their other events occur per message and may contain keys, values or tokens.
+fn levels(level: LevelFilter) -> Targets {
     Targets::new()
-        .with_default(theirs)
-        .with_target("openraft::raft::raft_inner", stopping)
-        .with_targets(TIRELESS.map(|target| (target, tireless)))
-        .with_target("tenure", ours)
+        .with_default(level.min(LevelFilter::WARN))
+        // This module logs an error for each call that arrives while a member stops. `serve.rs`
+        // reports all other reasons for stopping.
+        .with_target("openraft::raft::raft_inner", LevelFilter::OFF)
+        .with_targets(TIRELESS.map(|target| (target, level.min(LevelFilter::ERROR))))
+        .with_target("tenure", level)
 }
 
 fn open(output: &Output) -> Result<Box<dyn Write + Send>, Error> {
@@ -261,12 +259,12 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let metadata = event.metadata();
-        let mut ts = String::new();
-        SystemTime.format_time(&mut Writer::new(&mut ts))?;
+        let mut timestamp = String::new();
+        SystemTime.format_time(&mut Writer::new(&mut timestamp))?;
         let mut fields = JsonFields::default();
         event.record(&mut fields);
 
-        write!(writer, "{{\"level\":\"{}\",\"ts\":\"{ts}\"", level_name(*metadata.level()))?;
+        write!(writer, "{{\"level\":\"{}\",\"ts\":\"{timestamp}\"", level_name(*metadata.level()))?;
         if let (Some(file), Some(line)) = (metadata.file(), metadata.line()) {
             write!(writer, ",\"caller\":{}", quoted(&format!("{}:{line}", last_two_parts(file))))?;
         }
@@ -355,25 +353,29 @@ mod tests {
         }
     }
 
-    fn lines(level: LevelFilter, speak: impl FnOnce()) -> Vec<serde_json::Value> {
-        let page = Page::default();
+    fn lines(level: LevelFilter, emit: impl FnOnce()) -> Vec<serde_json::Value> {
+        let buffer = Page::default();
         let layer = tracing_subscriber::fmt::layer()
             .log_internal_errors(false)
-            .with_writer(Mutex::new(page.clone()))
-            .event_format(JsonLine)
-            .with_filter(levels(level));
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), speak);
-        let bytes = page.0.lock().unwrap().clone();
+            .with_writer(Mutex::new(buffer.clone()))
+            .event_format(JsonLine);
+
+        tracing::subscriber::with_default(
+            tracing_subscriber::registry().with(layer).with(levels(level)),
+            emit,
+        );
+        let bytes = buffer.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     #[test]
-    fn an_event_is_one_json_line_with_etcds_keys() {
-        let said = lines(LevelFilter::INFO, || {
+    fn event_is_one_json_line_with_etcd_keys() {
+        let logged = lines(LevelFilter::INFO, || {
             tracing::warn!(lease = 7_i64, ok = true, error = "a \"quoted\"\nword", member = %"8e9e", "line {}", 1);
         });
-        assert_eq!(said.len(), 1);
-        let line = &said[0];
+
+        assert_eq!(logged.len(), 1);
+        let line = &logged[0];
         assert_eq!(line["level"], "warn");
         assert_eq!(line["msg"], "line 1");
         assert_eq!(line["lease"], 7);
@@ -385,30 +387,46 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_heard_one_level_later() {
-        let speak = || {
-            tracing::info!(target: "tenured::node", "ours");
-            tracing::info!(target: "openraft", "theirs");
-            tracing::warn!(target: "openraft", "their warning");
+    fn debug_level_applies_only_to_tenure_crates() {
+        let emit = || {
+            tracing::debug!(target: "tenured::node", "server debug");
+            tracing::info!(target: "tenured::node", "server info");
+            tracing::debug!(target: "h2::codec", "frame");
+            tracing::debug!(target: "hyper::proto", "connection");
+            tracing::info!(target: "openraft", "library info");
+            tracing::warn!(target: "openraft::replication", "peer is down");
+            tracing::warn!(target: "openraft", "library warning");
         };
-        let messages =
-            |level| lines(level, speak).iter().map(|line| line["msg"].to_string()).collect::<Vec<_>>();
-        assert_eq!(messages(LevelFilter::INFO), ["\"ours\"", "\"their warning\""]);
-        assert_eq!(messages(LevelFilter::DEBUG).len(), 3);
+        let messages = |level| lines(level, emit).iter().map(|line| line["msg"].clone()).collect::<Vec<_>>();
+
+        assert_eq!(messages(LevelFilter::DEBUG), ["server debug", "server info", "library warning"]);
+        assert_eq!(messages(LevelFilter::INFO), ["server info", "library warning"]);
         assert!(messages(LevelFilter::ERROR).is_empty());
     }
 
     #[test]
-    fn a_panic_is_a_line_of_the_log() {
+    fn filter_provides_a_max_level_hint() {
+        for level in [LevelFilter::ERROR, LevelFilter::INFO, LevelFilter::DEBUG] {
+            let layer = tracing_subscriber::fmt::layer().boxed();
+            let subscriber = tracing_subscriber::registry().with(layer).with(levels(level));
+
+            assert_eq!(Subscriber::max_level_hint(&subscriber), Some(level));
+        }
+    }
+
+    #[test]
+    fn panic_is_logged_as_one_line() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let outputs = vec![Output::File(log.clone())];
         let settings = Settings { level: LevelFilter::INFO, format: Format::Json, outputs };
-        let usual = std::panic::take_hook();
+
+        let previous_hook = std::panic::take_hook();
         LastWords::of(&settings).report_panics();
-        let ended = std::thread::Builder::new().name("worker".to_owned()).spawn(|| panic!("a \"defect\""));
-        assert!(ended.unwrap().join().is_err());
-        std::panic::set_hook(usual);
+        let worker = std::thread::Builder::new().name("worker".to_owned()).spawn(|| panic!("a \"defect\""));
+        assert!(worker.unwrap().join().is_err());
+        std::panic::set_hook(previous_hook);
+
         let lines = std::fs::read_to_string(log).unwrap();
         let lines: Vec<serde_json::Value> =
             lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -419,13 +437,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_opened_is_named() {
+    fn open_error_names_the_log_file() {
         let directory = tempfile::tempdir().unwrap();
         let settings = Settings {
             level: LevelFilter::INFO,
             format: Format::Json,
             outputs: vec![Output::File(directory.path().to_path_buf())],
         };
+
         let error = start(&settings).unwrap_err().to_string();
         assert!(error.contains(&directory.path().display().to_string()), "{error}");
     }

@@ -36,8 +36,8 @@ impl Queue {
     /// Starts a thread that passes each line to `write`, until the process ends.
     pub fn start(write: impl FnMut(&[u8]) + Send + 'static) -> io::Result<Arc<Queue>> {
         let queue = Arc::new(Queue::default());
-        let own = queue.clone();
-        std::thread::Builder::new().name("logging".to_owned()).spawn(move || own.run(write))?;
+        let worker = queue.clone();
+        std::thread::Builder::new().name("logging".to_owned()).spawn(move || worker.run(write))?;
 
         QUEUES.lock().push(queue.clone());
         Ok(queue)
@@ -63,7 +63,7 @@ impl Queue {
         loop {
             let mut state = self.state.lock();
             self.changed.wait_while(&mut state, |state| state.lines.is_empty());
-            let line = state.lines.pop_front().expect("it waited for one");
+            let line = state.lines.pop_front().expect("the queue is not empty after the wait");
             let has_recovered = state.bytes < BYTES_MAX / 2;
             let dropped = if has_recovered { std::mem::take(&mut state.dropped) } else { 0 };
             drop(state);
