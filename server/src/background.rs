@@ -1,4 +1,4 @@
-//! Low-priority threads for long work that is done in pieces, such as sending or receiving a
+//! Low-priority threads for long work that is done in steps, such as sending or receiving a
 //! snapshot. Work that takes a lock which request handling also needs must not run here, because a
 //! thread that holds such a lock must not be delayed.
 
@@ -23,30 +23,31 @@ impl Background {
         if simulation::here() {
             return Ok(Background(None));
         }
-        let (jobs, mut todo) = mpsc::channel::<Job>(1);
+
+        let (jobs, mut receiver) = mpsc::channel::<Job>(1);
         let run = move || {
-            while let Some(job) = todo.blocking_recv() {
+            while let Some(job) = receiver.blocking_recv() {
                 job();
             }
         };
+
         tenure_disk::background::start(name, run).map_err(|error| {
-            io::Error::other(format!(
-                "this member has no thread left for {name}: {error}; raise the limit of tasks"
-            ))
+            io::Error::other(format!("cannot start thread {name}: {error}; raise the task limit"))
         })?;
         Ok(Background(Some(jobs)))
     }
 
-    /// Does one piece of work, after all pieces that were submitted before.
+    /// Runs a job, after all jobs that were submitted before.
     pub async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EndedEarly> {
         let Some(jobs) = &self.0 else { return Ok(work()) };
-        let (told, outcome) = oneshot::channel();
-        let job = Box::new(move || drop(told.send(work())));
+
+        let (sender, receiver) = oneshot::channel();
+        let job = Box::new(move || drop(sender.send(work())));
         jobs.send(job).await.map_err(|_| EndedEarly)?;
-        outcome.await.map_err(|_| EndedEarly)
+        receiver.await.map_err(|_| EndedEarly)
     }
 }
 
@@ -55,8 +56,8 @@ impl Background {
 pub fn warn_of_fixed_priorities() {
     if let Err(error) = tenure_disk::background::check() {
         tracing::warn!(
-            "threads for snapshots and tables cannot lower their priority, so that they slow down requests: {error}; allow the system \
-             call setpriority (in a systemd unit, SystemCallFilter must not exclude @resources)"
+            "cannot lower the priority of snapshot and table threads, so they may slow down requests: {error}; \
+             allow the setpriority system call (in a systemd unit, SystemCallFilter must not exclude @resources)"
         );
     }
 }
@@ -66,15 +67,20 @@ mod tests {
     use super::Background;
 
     #[tokio::test]
-    async fn pieces_are_done_in_their_order_on_one_thread_that_has_stepped_back() {
+    async fn jobs_run_on_one_low_priority_thread() {
         let background = Background::start("test-behind").unwrap();
-        let rank = || rustix::process::getpriority_process(None).unwrap();
-        let here = rank();
-        let look = move || (std::thread::current().id(), rank());
-        let (first, there) = background.work(look).await.unwrap();
-        assert_eq!(background.work(look).await.unwrap(), (first, there));
-        assert_ne!(first, std::thread::current().id());
-        assert!(there > here, "{there} is not behind {here}");
-        assert_eq!(rank(), here);
+        let priority = || rustix::process::getpriority_process(None).unwrap();
+        let caller_priority = priority();
+        let thread_info = move || (std::thread::current().id(), priority());
+
+        let (worker, worker_priority) = background.work(thread_info).await.unwrap();
+
+        assert_eq!(background.work(thread_info).await.unwrap(), (worker, worker_priority));
+        assert_ne!(worker, std::thread::current().id());
+        assert!(
+            worker_priority > caller_priority,
+            "nice value {worker_priority} is not above {caller_priority}"
+        );
+        assert_eq!(priority(), caller_priority);
     }
 }

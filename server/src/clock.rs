@@ -4,23 +4,23 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A monotonic clock for deadlines, and the calendar time, which may jump and is only used for
+/// A monotonic clock for deadlines, and the wall-clock time, which may jump and is only used for
 /// display and ids.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the milliseconds since this clock was created. Never decreases.
     fn now_ms(&self) -> u64;
 
-    /// Returns a time for short spans between requests. It costs less than [`Clock::now_ms`] and has
-    /// another origin. It may be behind by ten milliseconds, and by the time that the machine was
-    /// suspended.
+    /// Returns a time for short intervals between requests. It costs less than [`Clock::now_ms`]
+    /// and has another origin. It may be behind by ten milliseconds, and by the time that the
+    /// machine was suspended.
     fn coarse_ms(&self) -> u64 {
         self.now_ms()
     }
 
-    /// Returns the calendar time as Unix milliseconds.
+    /// Returns the wall-clock time as Unix milliseconds.
     fn unix_ms(&self) -> u64;
 
-    /// Returns the calendar time as Unix seconds.
+    /// Returns the wall-clock time as Unix seconds.
     fn unix_seconds(&self) -> i64 {
         i64::try_from(self.unix_ms() / 1000).unwrap_or(i64::MAX)
     }
@@ -51,12 +51,12 @@ impl Clock for SystemClock {
     }
 
     fn unix_ms(&self) -> u64 {
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// A manual clock for tests and simulations. Its calendar starts at `unix_ms` and advances with it.
+/// A manual clock for tests and simulations. Its wall-clock time starts at `unix_ms`.
 #[derive(Debug)]
 pub struct ManualClock {
     now_ms: AtomicU64,
@@ -85,17 +85,17 @@ impl Clock for ManualClock {
 
 fn monotonic_ms() -> u64 {
     #[cfg(target_os = "linux")]
-    const COUNTING: rustix::time::ClockId = rustix::time::ClockId::Boottime;
+    const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Boottime;
     #[cfg(not(target_os = "linux"))]
-    const COUNTING: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
+    const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
 
-    read_ms(COUNTING)
+    read_ms(CLOCK)
 }
 
 fn read_ms(clock: rustix::time::ClockId) -> u64 {
-    let reading = rustix::time::clock_gettime(clock);
+    let time = rustix::time::clock_gettime(clock);
     // Both parts are at least zero, because these clocks start with the machine.
-    reading.tv_sec.unsigned_abs() * 1000 + u64::from(reading.tv_nsec.unsigned_abs() as u32) / 1_000_000
+    time.tv_sec.unsigned_abs() * 1000 + u64::from(time.tv_nsec.unsigned_abs() as u32) / 1_000_000
 }
 
 #[cfg(test)]
@@ -103,14 +103,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machines_clock_starts_at_zero_and_moves_on() {
+    fn system_clock_starts_at_zero_and_advances() {
         let clock = SystemClock::start();
         let first = clock.now_ms();
         assert!(first < 60_000, "started at {first} ms");
+
         while clock.now_ms() == first {
             std::thread::yield_now();
         }
         assert!(clock.now_ms() > first);
+
         let coarse = clock.coarse_ms();
         while clock.coarse_ms() == coarse {
             std::thread::yield_now();
@@ -119,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn the_calendar_is_past_2020() {
+    fn wall_clock_is_after_2020() {
         let clock = SystemClock::start();
         assert!(clock.unix_seconds() > 1_577_836_800);
         assert!(clock.unix_ms() / 1000 >= 1_577_836_800);
     }
 
     #[test]
-    fn a_clock_turned_by_hand_moves_only_then() {
+    fn manual_clock_moves_only_when_advanced() {
         let clock = ManualClock::starting_at(1_000_500);
         assert_eq!((clock.now_ms(), clock.unix_ms(), clock.unix_seconds()), (0, 1_000_500, 1000));
         clock.advance(700);

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::rngs::StdRng;
-use rand::{Rng, RngExt, SeedableRng, TryRng};
+use rand::{Rng as _, RngExt, SeedableRng, TryRng};
 use tenure_data::ids::MemberId;
 use tenure_state::LeaseId;
 
@@ -96,24 +96,24 @@ impl TryRng for ThreadDice {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.throw(|dice| dice.next_u32()))
+        Ok(self.throw(|rng| rng.next_u32()))
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.throw(|dice| dice.next_u64()))
+        Ok(self.throw(|rng| rng.next_u64()))
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        self.throw(|dice| dice.fill_bytes(bytes));
+        self.throw(|rng| rng.fill_bytes(bytes));
         Ok(())
     }
 }
 
 impl ThreadDice {
-    fn throw<T>(self, throw: impl FnOnce(&mut dyn Rng) -> T) -> T {
+    fn throw<T>(self, generate: impl FnOnce(&mut dyn rand::Rng) -> T) -> T {
         SEEDED.with_borrow_mut(|seeded| match seeded {
-            Some(seeded) => throw(seeded),
-            None => throw(&mut rand::rng()),
+            Some(seeded) => generate(seeded),
+            None => generate(&mut rand::rng()),
         })
     }
 }
@@ -135,32 +135,34 @@ mod tests {
     }
 
     #[test]
-    fn lease_ids_of_members_and_of_restarts_differ() {
-        let at = |member, unix_ms| LeaseIds::new(MemberId(member), unix_ms).next();
-        assert_ne!(at(1, 1000), at(2, 1000));
-        assert_ne!(at(1, 1000), at(1, 1001));
+    fn lease_ids_differ_between_members_and_restarts() {
+        let first_id = |member, unix_ms| LeaseIds::new(MemberId(member), unix_ms).next();
+        assert_ne!(first_id(1, 1000), first_id(2, 1000));
+        assert_ne!(first_id(1, 1000), first_id(1, 1001));
     }
 
     #[test]
-    fn seeded_dice_repeat_and_the_systems_do_not() {
+    fn only_seeded_rng_is_reproducible() {
         assert_eq!(Dice::seeded(7).bytes::<16>(), Dice::seeded(7).bytes::<16>());
         assert_ne!(Dice::from_system().bytes::<16>(), Dice::from_system().bytes::<16>());
-        let mut dice = Dice::seeded(1);
-        assert!(dice.letters(64).bytes().all(|letter| letter.is_ascii_alphabetic()));
-        assert_eq!(dice.below(0), 0);
-        assert!((0..100).all(|_| dice.below(3) < 3));
-        assert_ne!(dice.number(), dice.number());
+
+        let mut rng = Dice::seeded(1);
+        assert!(rng.letters(64).bytes().all(|letter| letter.is_ascii_alphabetic()));
+        assert_eq!(rng.below(0), 0);
+        assert!((0..100).all(|_| rng.below(3) < 3));
+        assert_ne!(rng.number(), rng.number());
     }
 
     #[test]
-    fn a_seeded_threads_dice_repeat_and_another_threads_do_not() {
-        let throws = || [ThreadDice.next_u64(), ThreadDice.next_u64()];
+    fn seed_thread_affects_only_the_calling_thread() {
+        let sample = || [ThreadDice.next_u64(), ThreadDice.next_u64()];
         let seeded = || {
             seed_thread(7);
-            throws()
+            sample()
         };
-        let elsewhere = |throws: fn() -> [u64; 2]| std::thread::spawn(throws).join().ok();
+        let on_new_thread = |sample: fn() -> [u64; 2]| std::thread::spawn(sample).join().ok();
+
         assert_eq!(seeded(), seeded());
-        assert_ne!(Some(throws()), elsewhere(throws));
+        assert_ne!(Some(sample()), on_new_thread(sample));
     }
 }

@@ -9,7 +9,6 @@ pub mod clock;
 pub mod config;
 pub mod credentials;
 mod dns;
-mod erased;
 mod gateway;
 pub mod ids;
 pub mod joining;

@@ -1,5 +1,6 @@
 //! Entry point of the server: reads the configuration, runs the member and returns the exit code.
 
+use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -20,7 +21,6 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Ok(Invocation::Check(Report { settings, remarks, exit_code })) => {
-            use std::io::Write;
             for remark in remarks {
                 let _ = writeln!(std::io::stderr(), "{remark}");
             }
@@ -36,11 +36,12 @@ fn main() -> ExitCode {
 }
 
 fn run(config: Config, warnings: &[String]) -> ExitCode {
-    let last_words = LastWords::of(&config.log);
+    let fatal_logger = LastWords::of(&config.log);
     let fail = |error: &dyn std::fmt::Display| {
-        last_words.say(&error.to_string());
+        fatal_logger.say(&error.to_string());
         ExitCode::FAILURE
     };
+
     if let Err(error) = logging::start(&config.log) {
         return fail(&error);
     }
@@ -48,8 +49,10 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
+
     open_files::raise_limit();
     background::warn_of_fixed_priorities();
+
     let supervisor = Supervisor::at(std::env::var_os("NOTIFY_SOCKET"));
     match serve::run(config, &supervisor) {
         Ok(()) => {
@@ -61,7 +64,6 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
 }
 
 fn print(text: &str) {
-    use std::io::Write;
     // A closed pipe, as with `tenured --help | head`, is not an error.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }

@@ -8,24 +8,24 @@
 //! | sender          | the proposals' target    | pending, leadership            | batches to the leader     | the writer's    | refused before     |
 //! | renewals        | renewals not yet sent    | leases' streams                | one request at a time     | callers         | joins the next     |
 //! | broadcast       | streams to the voters    | renewals, state of the voters  | one round to all voters   | callers         | joins the next     |
-//! | lease count     | the lessor's clock       | leadership, deadlines, grants  | expiry proposals          | 500 an entry    | next entry         |
+//! | lease expiry    | the lessor's clock       | leadership, deadlines, grants  | expiry proposals          | 500 an entry    | next entry         |
 //! | sweeper         | its position in the index | compactions                   | deleted records           | 1000 keys/slice | store's back-pressure |
 //! | compactor       | past revisions           | the clock                      | compaction proposals      | the retention   | drops the oldest   |
 //! | internal history | past revisions          | the clock                      | the same for the server's own keys | one hour | drops the oldest |
 //! | quota           |                          | the clock                      | clearing of NOSPACE       |                 |                    |
 //! | watches         | unmatched changes        | apply, the clock               | woken streams, progress   | 256 changes     | apply waits        |
-//! | audit           | last revision that agreed | the clock, members' checksums | the CORRUPT alarm         | one at a time   | the next interval  |
-//! | level raiser    |                          | leadership, members' answers   | a higher feature level    | once            | tries again        |
+//! | corruption check | last revision that agreed | the clock, members' checksums | the CORRUPT alarm         | one at a time   | the next interval  |
+//! | level raiser    |                          | leadership, members' levels    | a higher feature level    | once            | tries again        |
 //! | publisher       |                          | leadership                     | this member's addresses   | once            | tries again        |
 //! | reconciler      | names to reconcile       | changes of recipes' keys       | recipes' transitions      | a name once     | waits its turn     |
 //! | promotion       |                          | leadership, the clock          | votes for new members     | one at a time   | waits its turn     |
-//! | standing        |                          | the clock                      | notice of this member's removal | one call a member |              |
+//! | removal check   |                          | the clock                      | notice of this member's removal | one call a member |              |
 //! | incarnations    |                          | new incarnations               | the same, to all members  | one call a member | tries again |
 //! | clocks          |                          | the clock, members' clocks     | a log line for each wrong clock | one call a member |              |
 
 mod admission;
-mod audit;
 mod compactor;
+mod corruption_check;
 mod error;
 mod forwarding;
 pub mod hash;
@@ -83,8 +83,8 @@ use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
 use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply, SkipReason};
 use crate::transport::{Named, Services};
-use audit::Audit;
 use compactor::{Compactor, internal_bytes_max};
+use corruption_check::Audit;
 use forwarding::{PendingProposals, ReadIndexes};
 use leases::SharedLessor;
 use reconciler::{Recipe, Recipes, Reconciler};
@@ -141,8 +141,8 @@ const RECIPES: Recipes = &[
         kind: "election",
         affected: reconciler::names_with_losses,
         item_of: reconciler::name,
-        reconcile: |here, name| {
-            Box::pin(async move { election::reconcile(&here, &Root::server(), &name).await })
+        reconcile: |store, name| {
+            Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
         },
     },
     registry::RECIPE,
@@ -151,8 +151,8 @@ const RECIPES: Recipes = &[
         kind: "lock",
         affected: reconciler::names_with_losses,
         item_of: reconciler::name,
-        reconcile: |here, name| {
-            Box::pin(async move { lock::reconcile(&here, &Root::server(), &name, here.unix_ms()).await })
+        reconcile: |store, name| {
+            Box::pin(async move { lock::reconcile(&store, &Root::server(), &name, store.unix_ms()).await })
         },
     },
 ];
@@ -220,8 +220,8 @@ impl ApplyListener for ApplyListeners {
         self.pending.answer(number, reply);
     }
 
-    fn skipped(&self, number: u64, why: SkipReason) {
-        self.pending.skipped(number, why);
+    fn skipped(&self, number: u64, reason: SkipReason) {
+        self.pending.skipped(number, reason);
     }
 }
 
@@ -235,49 +235,46 @@ impl Node {
         wal: Wal,
         store: Store,
     ) -> Result<Node, StartError> {
+        let member_id = settings.member;
+        let limits = write_limits(&settings);
+        let timeout = limits.timeout;
+
+        // Load the state. Its listeners must exist before Raft replays the log.
         let machine = load::machine(&store, settings.record_bytes_max).map_err(StartError::new)?;
-        let pending = Arc::new(pending(&settings, &machine));
+        let pending = Arc::new(pending_proposals(&settings, &machine));
         let view = Arc::new(View::new(machine, store));
-        let watches = Watches::new(view.clone(), settings.recent_change_bytes_max);
-        let counting = Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone()));
-        let (sweeper, sweeping) = Sweeper::new(view.clone(), settings.sweep);
-        let own = settings.member;
-        let limits @ Limits { timeout, .. } = limits(&settings);
-        let following = members::MembershipFollower::new(own, view.clone(), peers.clone());
-        let outlets = Arc::new(ApplyListeners {
-            watches: watches.clone(),
-            counting: counting.clone(),
+        let (sweeper, sweeper_task) = Sweeper::new(view.clone(), settings.sweep);
+        let listeners = Arc::new(ApplyListeners {
+            watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
+            counting: Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone())),
             sweeper: sweeper.clone(),
-            following: following.clone(),
+            following: members::MembershipFollower::new(member_id, view.clone(), peers.clone()),
             pending: pending.clone(),
         });
-        let consensus = Consensus::start(options(&settings), wal, view.clone(), outlets, peers.clone())
-            .await
-            .map_err(StartError::new)?;
-        if peers.incarnations().stage() == Stage::Admitted {
-            consensus.found(settings.founders.clone()).await.map_err(StartError::new)?;
-        }
-        consensus.recover().await.map_err(StartError::new)?;
 
-        let elsewhere = ReadIndexes::new(peers.clone());
-        let read_index =
-            ReadIndex::new(consensus.clone(), elsewhere, clock.clone(), timeout, settings.election);
+        let consensus = start_consensus(&settings, wal, view.clone(), listeners.clone(), &peers).await?;
+
+        // Build the handles that the API uses.
+        let remote = ReadIndexes::new(peers.clone());
+        let read_index = ReadIndex::new(consensus.clone(), remote, clock.clone(), timeout, settings.election);
         let gate = level::Gate { view: view.clone(), read_index: read_index.clone() };
         let writer = Writer::new(consensus.clone(), pending.clone(), limits, gate);
         let leases = Leases::new(leases::Parts {
             view: view.clone(),
             writer: writer.clone(),
             read_index: read_index.clone(),
-            counting,
+            counting: listeners.counting.clone(),
             consensus: consensus.clone(),
             peers: peers.clone(),
-            ids: Arc::new(LeaseIds::new(own, clock.unix_ms())),
+            ids: Arc::new(LeaseIds::new(member_id, clock.unix_ms())),
             timeout,
             ttl_min_s: shortest_ttl_s(settings.election),
         });
+        let membership = listeners.following.clone();
+
         let mut node = Node {
-            members: Members::new(following, consensus.clone(), clock.clone(), terms(&settings)),
-            quota: Quota::new(view.clone(), writer.clone(), own.0, settings.quota_bytes_max),
+            members: Members::new(membership, consensus.clone(), clock.clone(), terms(&settings)),
+            quota: Quota::new(view.clone(), writer.clone(), member_id.0, settings.quota_bytes_max),
             reader: Reader::new(view.clone(), read_index.clone()),
             meters: settings.meters.clone(),
             peers,
@@ -287,12 +284,13 @@ impl Node {
             writer,
             read_index,
             leases,
-            watches,
+            watches: listeners.watches.clone(),
             sweeper,
             recovery: tokio::sync::watch::Sender::new(settings.recovery),
             tasks: JoinSet::new(),
         };
-        node.tasks.spawn(sweeping);
+
+        node.tasks.spawn(sweeper_task);
         node.work(settings, pending);
         Ok(node)
     }
@@ -310,26 +308,31 @@ impl Node {
         let reconciler =
             Reconciler { here: self.here(), leadership: self.consensus.leadership(), recipes: RECIPES };
         self.tasks.spawn(self.after_recovery(reconciler.run()));
+
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
         tasks.spawn(leases.clone().broadcast());
         tasks.spawn(leases::count(leases.clone(), consensus.clone(), peers.clone()));
+
         tasks.spawn(members.clone().promote_wanted());
         tasks.spawn(members.clone().watch_for_removal());
         tasks.spawn(members.clone().compare_clocks());
         tasks.spawn(members.clone().spread_incarnations());
+
         let compactor =
             Compactor { view: view.clone(), writer: writer.clone(), consensus: consensus.clone() };
         tasks.spawn(compactor.clone().bound_internal(internal_bytes_max(quota.bytes_max())));
         tasks.spawn(compactor.run(settings.retention));
         tasks.spawn(quota.clone().watch_over());
         tasks.spawn(watches.clone().run(settings.watch_progress_interval));
-        let audit = Audit {
+
+        let corruption_check = Audit {
             view: view.clone(),
             writer: writer.clone(),
             consensus: consensus.clone(),
             peers: peers.clone(),
         };
-        tasks.spawn(audit.run(settings.audit_interval));
+        tasks.spawn(corruption_check.run(settings.audit_interval));
+
         let raiser = level::Raiser {
             view: view.clone(),
             writer: writer.clone(),
@@ -341,8 +344,9 @@ impl Node {
         tasks.spawn(publish(writer.clone(), settings));
     }
 
-    /// Returns the services that this member offers to the other members, with those of higher modules.
-    pub fn peer_services(&self, others: impl IntoIterator<Item = Named>) -> Services {
+    /// Returns the services that this member offers to the other members, with those of higher
+    /// modules.
+    pub fn peer_services(&self, extra_services: impl IntoIterator<Item = Named>) -> Services {
         let forwarding = forwarding::Service::new(forwarding::ServiceParts {
             peers: self.peers.clone(),
             consensus: self.consensus.clone(),
@@ -350,16 +354,17 @@ impl Node {
             read_index: self.read_index.clone(),
             leases: self.leases.clone(),
         });
-        let own = [
+
+        let services = [
             Named::new(self.consensus.replication()),
             Named::new(forwarding.server(self.writer.request_bytes_max() + FORWARDED_BYTES_MAX)),
             Named::new(self.leases.replica_service()),
-            Named::new(audit::Service::new(self.view.clone(), self.peers.clone())),
+            Named::new(corruption_check::Service::new(self.view.clone(), self.peers.clone())),
             Named::new(level::Service::new(self.peers.clone())),
             Named::new(members::reconfiguration(self.members.clone())),
             Named::new(members::joining(self.members.clone())),
         ];
-        Services::new(own.into_iter().chain(others))
+        Services::new(services.into_iter().chain(extra_services))
     }
 
     /// Returns this member's interface for recipes.
@@ -387,9 +392,29 @@ impl Node {
         self.tasks.shutdown().await;
         self.consensus.stop().await;
         if let Err(fatal) = self.view.store().settled().await {
-            tracing::warn!(%fatal, "the store did not take the last writes; the log has them");
+            tracing::warn!(%fatal, "cannot flush the last writes to the store; they will be replayed from the log");
         }
     }
+}
+
+/// Starts Raft, bootstraps the cluster if it is new, and replays the committed entries.
+async fn start_consensus(
+    settings: &Settings,
+    wal: Wal,
+    view: Arc<View>,
+    listeners: Arc<ApplyListeners>,
+    peers: &Peers,
+) -> Result<Consensus, StartError> {
+    let consensus = Consensus::start(options(settings), wal, view, listeners, peers.clone())
+        .await
+        .map_err(StartError::new)?;
+
+    if peers.incarnations().stage() == Stage::Admitted {
+        consensus.found(settings.founders.clone()).await.map_err(StartError::new)?;
+    }
+
+    consensus.recover().await.map_err(StartError::new)?;
+    Ok(consensus)
 }
 
 fn options(settings: &Settings) -> raft::Options {
@@ -405,7 +430,7 @@ fn options(settings: &Settings) -> raft::Options {
     }
 }
 
-fn limits(settings: &Settings) -> Limits {
+fn write_limits(settings: &Settings) -> Limits {
     Limits {
         request_bytes_max: settings.request_bytes_max,
         under_way_max: UNDER_WAY_MAX,
@@ -414,10 +439,10 @@ fn limits(settings: &Settings) -> Limits {
     }
 }
 
-fn pending(settings: &Settings, machine: &Machine) -> PendingProposals {
-    let recognised = machine.level() >= tenure_state::level::PROPOSALS_ONCE;
-    let timeout_ms = limits(settings).timeout.as_millis() as u64;
-    PendingProposals::new(settings.member.0, settings.first_ticket, recognised, timeout_ms)
+fn pending_proposals(settings: &Settings, machine: &Machine) -> PendingProposals {
+    let deduplicated = machine.level() >= tenure_state::level::PROPOSALS_ONCE;
+    let timeout_ms = write_limits(settings).timeout.as_millis() as u64;
+    PendingProposals::new(settings.member.0, settings.first_ticket, deduplicated, timeout_ms)
 }
 
 fn terms(settings: &Settings) -> members::ChangeSettings {
@@ -425,7 +450,7 @@ fn terms(settings: &Settings) -> members::ChangeSettings {
         rules: settings.membership,
         token: settings.token.clone(),
         patience: settings.election,
-        timeout: limits(settings).timeout,
+        timeout: write_limits(settings).timeout,
     }
 }
 
@@ -441,9 +466,10 @@ async fn publish(writer: Writer, settings: Settings) {
         name: settings.name.clone(),
         client_urls: settings.client_urls.clone(),
     };
+
     while let Err(error) = writer.write_own(leases::command(Operation::MemberPublish(publish.clone()))).await
     {
-        tracing::debug!(?error, "this member's addresses are not published yet");
+        tracing::debug!(?error, "cannot publish this member's client URLs; retrying");
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
 }

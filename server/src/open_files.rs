@@ -14,6 +14,7 @@ pub fn raise_limit() {
     if limit.current == limit.maximum {
         return;
     }
+
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         tracing::warn!("cannot raise the limit of open files above {}: {error}", self::limit());
     }
@@ -36,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_third_is_reserved_but_never_more_than_is_needed() {
+    fn reserve_is_a_third_of_the_limit_up_to_the_maximum() {
         assert_eq!([0, 256, 1024, 1 << 20].map(first_reserved), [0, 171, 683, (1 << 20) - 4096]);
     }
 }

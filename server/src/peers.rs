@@ -93,19 +93,19 @@ struct Entry {
 }
 
 impl Peers {
-    /// Creates an address book without members. `patience` is one election timeout.
-    pub fn new(cluster: ClusterId, own: MemberId, net: Arc<dyn Net>, patience: Duration) -> Peers {
+    /// Creates a table without members. `timeout` is one election timeout.
+    pub fn new(cluster: ClusterId, local_id: MemberId, net: Arc<dyn Net>, timeout: Duration) -> Peers {
         Peers {
             book: Arc::new(PeerTable {
                 cluster,
-                own,
+                own: local_id,
                 net,
-                patience,
+                patience: timeout,
                 entries: Mutex::default(),
                 traffic: Mutex::default(),
                 removed: Mutex::default(),
                 left: watch::Sender::new(false),
-                incarnations: Incarnations::new(own),
+                incarnations: Incarnations::new(local_id),
             }),
         }
     }
@@ -163,10 +163,10 @@ impl Peers {
         Ok(call)
     }
 
-    /// Forgets all members that `members` does not accept. Calls to them that are in progress
+    /// Forgets all members that `keep` does not accept. Calls to them that are in progress
     /// continue.
-    pub fn retain(&self, members: impl Fn(u64) -> bool) {
-        self.book.entries.lock().retain(|member, _| members(*member));
+    pub fn retain(&self, keep: impl Fn(u64) -> bool) {
+        self.book.entries.lock().retain(|member, _| keep(*member));
     }
 
     /// Sets the former members, whose calls are refused. If this member is among them, it has left
@@ -188,7 +188,7 @@ impl Peers {
 
     /// Records that this member was removed from the cluster.
     pub fn leave(&self) {
-        self.book.left.send_if_modified(|left| !std::mem::replace(left, true));
+        self.book.left.send_if_modified(|removed| !std::mem::replace(removed, true));
     }
 
     /// Returns a receiver that tells whether this member was removed.
@@ -204,11 +204,12 @@ impl Peers {
         if let Some(channel) = entry.channels.get(&lane) {
             return Some(channel.clone());
         }
-        let PeerTable { net, patience, .. } = &*self.book;
+
+        let PeerTable { net, patience: timeout, .. } = &*self.book;
         let urls = Arc::new(entry.peer_urls.clone());
         let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
         let traffic = Some(self.traffic_with(member));
-        let channel = connect(Dialer { net: net.clone(), urls, patience: *patience, traffic }, window);
+        let channel = connect(Dialer { net: net.clone(), urls, patience: *timeout, traffic }, window);
         entry.channels.insert(lane, channel.clone());
         Some(channel)
     }
@@ -218,6 +219,7 @@ impl Peers {
     pub async fn refuses_connections(&self, member: u64) -> bool {
         let urls = self.book.entries.lock().get(&member).map(|entry| entry.peer_urls.clone());
         let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::peer(url).ok()).collect();
+
         for url in &urls {
             let connected = self.book.net.dial(url.clone()).await;
             if connected.err().map(|error| error.kind()) != Some(io::ErrorKind::ConnectionRefused) {
@@ -234,8 +236,10 @@ impl Peers {
         metadata.insert(CLUSTER, hexadecimal(self.book.cluster.0));
         metadata.insert(FROM, hexadecimal(self.book.own.0));
         metadata.insert(TO, hexadecimal(target));
-        let known = MetadataValue::try_from(self.book.incarnations.header()).expect("it is visible ASCII");
-        metadata.insert(incarnations::HEADER, known);
+
+        let header =
+            MetadataValue::try_from(self.book.incarnations.header()).expect("the header is visible ASCII");
+        metadata.insert(incarnations::HEADER, header);
         request
     }
 
@@ -250,10 +254,10 @@ impl Peers {
             return Err(refusal);
         }
 
-        let known = metadata.get(incarnations::HEADER).map(MetadataValue::as_bytes);
+        let header = metadata.get(incarnations::HEADER).map(MetadataValue::as_bytes);
         self.book
             .incarnations
-            .check_call(caller, known)
+            .check_call(caller, header)
             .map_err(|refusal| Status::unavailable(format!("tenure: {refusal}")))?;
         Ok(caller)
     }
@@ -265,19 +269,23 @@ impl Peers {
             id(metadata, name).ok_or_else(|| {
                 Status::new(
                     Code::InvalidArgument,
-                    format!("tenure: `{name}` is missing: this is the port for members; clients use --listen-client-urls"),
+                    format!("tenure: missing `{name}` metadata: this is the peer port; clients must use --listen-client-urls"),
                 )
             })
         };
+
         if field(CLUSTER)? != self.book.cluster.0 {
             return Err(Status::new(Code::FailedPrecondition, "etcdserver: cluster ID mismatch"));
         }
         let target = MemberId(field(TO)?);
         if target != self.book.own {
-            let text =
-                format!("tenure: this is member {}, not {target}: an address is out of date", self.book.own);
+            let text = format!(
+                "tenure: the request for member {target} reached member {}; check the peer URLs",
+                self.book.own
+            );
             return Err(Status::new(Code::FailedPrecondition, text));
         }
+
         Ok(MemberId(field(FROM)?))
     }
 }
@@ -287,12 +295,12 @@ fn id(metadata: &MetadataMap, name: &str) -> Option<u64> {
 }
 
 fn hexadecimal(id: u64) -> MetadataValue<Ascii> {
-    MetadataValue::try_from(format!("{id:x}")).expect("hexadecimal digits are visible letters")
+    MetadataValue::try_from(format!("{id:x}")).expect("hexadecimal digits are visible ASCII")
 }
 
 /// Connects to the member at these addresses, for a caller that does not know its cluster yet.
-pub fn connect_to_stranger(net: Arc<dyn Net>, peer_urls: &[String], patience: Duration) -> Channel {
-    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), patience, traffic: None }, WINDOW)
+pub fn connect_to_stranger(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
+    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), patience: timeout, traffic: None }, WINDOW)
 }
 
 fn connect(dialer: Dialer, window: u32) -> Channel {
@@ -332,36 +340,39 @@ impl Service<Uri> for Dialer {
 }
 
 impl Dialer {
-    /// Connects to the first address that answers. The endpoint's `connect_timeout` bounds it.
+    /// Connects to the first address that accepts. The endpoint's `connect_timeout` bounds it.
     async fn dial(self) -> io::Result<TokioIo<CoalescedWrites<Counted<Box<dyn PeerStream>>>>> {
         let attempt = async |url: &String| {
-            let url = Url::peer(url).map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
+            let url = Url::peer(url).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
             self.net.dial(url).await
         };
-        let wire = first_connected(self.urls.iter().map(attempt)).await?;
+        let stream = first_connected(self.urls.iter().map(attempt)).await?;
+
         let share = self.traffic.map_or_else(Share::default, Share::of);
-        Ok(TokioIo::new(CoalescedWrites::new(Counted::new(wire, share))))
+        Ok(TokioIo::new(CoalescedWrites::new(Counted::new(stream, share))))
     }
 }
 
 /// Serves the other members at a listener until `stopping` is ready.
 pub async fn serve(
-    door: Box<dyn PeerListener>,
+    listener: Box<dyn PeerListener>,
     services: Services,
     peers: Peers,
     stopping: impl Future<Output = ()> + Send,
 ) {
     let failures = AcceptFailures::new("a peer's");
-    let callers = futures::stream::unfold((door, failures), |(mut door, mut failures)| async move {
-        let caller = loop {
-            match door.accept().await {
-                Ok(caller) => break caller,
-                Err(error) => failures.pause(&error).await,
-            }
-        };
-        let open = move || Ok(CoalescedWrites::new(Counted::new(caller, Share::default())));
-        Some((open, (door, failures)))
-    });
+    let connections =
+        futures::stream::unfold((listener, failures), |(mut listener, mut failures)| async move {
+            let stream = loop {
+                match listener.accept().await {
+                    Ok(stream) => break stream,
+                    Err(error) => failures.pause(&error).await,
+                }
+            };
+            let open = move || Ok(CoalescedWrites::new(Counted::new(stream, Share::default())));
+            Some((open, (listener, failures)))
+        });
+
     let limits = HttpLimits {
         http1: false,
         connection_window: ENTRIES_WINDOW,
@@ -371,9 +382,10 @@ pub async fn serve(
         ping_interval: Some(peers.answer_timeout()),
         ping_timeout: Some(peers.answer_timeout()),
     };
+
     let service = DeadlineLayer.layer(services);
     let service = InterceptorLayer::new(move |call| peers.assign_connection(call)).layer(service);
-    transport::serve(callers, Arc::default(), service, limits, stopping).await;
+    transport::serve(connections, Arc::default(), service, limits, stopping).await;
 }
 
 #[cfg(test)]
@@ -381,46 +393,53 @@ mod tests {
     use super::*;
     use crate::transport::net::Tcp;
 
-    fn peers(cluster: u64, own: u64) -> Peers {
-        Peers::new(ClusterId(cluster), MemberId(own), Arc::new(Tcp::default()), Duration::from_secs(1))
+    fn peers(cluster: u64, local_id: u64) -> Peers {
+        Peers::new(ClusterId(cluster), MemberId(local_id), Arc::new(Tcp::default()), Duration::from_secs(1))
     }
 
     #[test]
-    fn a_call_is_taken_by_the_member_it_is_meant_for_and_by_no_other() {
+    fn call_is_accepted_only_by_its_target_member() {
         let call = peers(0xc, 1).address(2, ());
         assert_eq!(peers(0xc, 2).caller(call.metadata()).ok(), Some(MemberId(1)));
-        let stranger = peers(0xd, 2).caller(call.metadata()).expect_err("it is another cluster");
-        assert_eq!(stranger.message(), "etcdserver: cluster ID mismatch");
+
+        let error = peers(0xd, 2).caller(call.metadata()).expect_err("the cluster ID differs");
+        assert_eq!(error.message(), "etcdserver: cluster ID mismatch");
         assert!(peers(0xc, 3).caller(call.metadata()).is_err());
         assert!(peers(0xc, 3).caller(&MetadataMap::new()).is_err());
     }
 
     #[test]
-    fn a_member_that_was_removed_is_told_so_and_heeds_it() {
-        let here = peers(0xc, 1);
-        let gone = peers(0xc, 2);
+    fn removed_member_detects_removal_from_the_refusal() {
+        let local = peers(0xc, 1);
+        let removed = peers(0xc, 2);
         let other = peers(0xc, 3);
-        here.set_removed([2].into_iter());
-        let refusal = here.caller(gone.address(1, ()).metadata()).expect_err("it was removed");
+
+        local.set_removed([2].into_iter());
+        let refusal = local.caller(removed.address(1, ()).metadata()).expect_err("the caller was removed");
+
         other.note_refusal(&refusal);
-        other.note_refusal(&Status::permission_denied("of another kind"));
+        other.note_refusal(&Status::permission_denied("unrelated error"));
         assert!(!*other.removal().borrow());
-        assert!(here.caller_or_removed(gone.address(1, ()).metadata()).is_ok());
-        gone.note_refusal(&refusal);
-        assert!(*gone.removal().borrow());
-        assert!(here.caller(other.address(1, ()).metadata()).is_ok());
-        here.set_removed([1, 2].into_iter());
-        assert!(*here.removal().borrow());
+        assert!(local.caller_or_removed(removed.address(1, ()).metadata()).is_ok());
+
+        removed.note_refusal(&refusal);
+        assert!(*removed.removal().borrow());
+        assert!(local.caller(other.address(1, ()).metadata()).is_ok());
+
+        local.set_removed([1, 2].into_iter());
+        assert!(*local.removal().borrow());
     }
 
     #[test]
     fn only_known_members_can_be_called() {
         let peers = peers(0xc, 1);
         assert!(peers.channel(2, Lane::Control).is_none());
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let _inside = runtime.expect("a runtime starts").enter();
+        let _guard = runtime.expect("a runtime starts").enter();
         peers.set_addresses(2, &["http://127.0.0.1:1".to_owned()]);
         assert!(peers.channel(2, Lane::Control).is_some());
+
         peers.retain(|member| member != 2);
         assert!(peers.channel(2, Lane::Control).is_none());
     }

@@ -28,10 +28,10 @@ pub const fn is(_bug: Bug) -> bool {
 }
 
 #[cfg(feature = "planted")]
-pub use put_in::{disk, dither, is};
+pub use enabled::{delay_store, disk, is};
 
 #[cfg(feature = "planted")]
-mod put_in {
+mod enabled {
     use std::io;
     use std::path::Path;
     use std::sync::{Arc, LazyLock};
@@ -44,10 +44,10 @@ mod put_in {
     use crate::clock::{Clock, SystemClock};
 
     /// Time for which an acknowledged write is kept from the disk, in milliseconds.
-    const HELD_BACK_MS: u64 = 400;
-    /// Delay of the store's thread. It is longer than [`HELD_BACK_MS`], so that the store does not
-    /// have on disk what the log has lost.
-    const DITHER: Duration = Duration::from_secs(4);
+    const WRITE_DELAY_MS: u64 = 400;
+    /// Delay of the store's thread. It is longer than [`WRITE_DELAY_MS`], so that the store does
+    /// not have on disk what the log has lost.
+    const STORE_DELAY: Duration = Duration::from_secs(4);
 
     pub fn is(bug: Bug) -> bool {
         static CHOSEN: LazyLock<Option<Bug>> = LazyLock::new(|| {
@@ -61,7 +61,7 @@ mod put_in {
                 Bug::ApplyTwice,
             ];
             let chosen = bugs.into_iter().find(|bug| format!("{bug:?}") == name);
-            Some(chosen.unwrap_or_else(|| panic!("PLANTED_BUG={name} is none of {bugs:?}")))
+            Some(chosen.unwrap_or_else(|| panic!("PLANTED_BUG must be one of {bugs:?}, got {name}")))
         });
         *CHOSEN == Some(bug)
     }
@@ -69,23 +69,23 @@ mod put_in {
     /// Returns the disk for the log.
     pub fn disk() -> Arc<dyn Disk> {
         if is(Bug::AcknowledgeEarly) {
-            Arc::new(Lying(Arc::new(SystemClock::start())))
+            Arc::new(UnsyncedDisk(Arc::new(SystemClock::start())))
         } else {
             Arc::new(Files)
         }
     }
 
     /// Delays the store's thread.
-    pub fn dither() {
+    pub fn delay_store() {
         if is(Bug::AcknowledgeEarly) {
-            std::thread::sleep(DITHER);
+            std::thread::sleep(STORE_DELAY);
         }
     }
 
     /// A disk that reports data as durable before it has even begun to write it.
-    struct Lying(Arc<SystemClock>);
+    struct UnsyncedDisk(Arc<SystemClock>);
 
-    impl Disk for Lying {
+    impl Disk for UnsyncedDisk {
         fn create_dir(&self, dir: &Path) -> io::Result<()> {
             Files.create_dir(dir)
         }
@@ -95,14 +95,18 @@ mod put_in {
         }
 
         fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-            Ok(Arc::new(LyingFile { file: Files.open(path)?, clock: self.0.clone(), held: Mutex::default() }))
+            Ok(Arc::new(UnsyncedFile {
+                file: Files.open(path)?,
+                clock: self.0.clone(),
+                pending: Mutex::default(),
+            }))
         }
 
         fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-            Ok(Arc::new(LyingFile {
+            Ok(Arc::new(UnsyncedFile {
                 file: Files.create(path)?,
                 clock: self.0.clone(),
-                held: Mutex::default(),
+                pending: Mutex::default(),
             }))
         }
 
@@ -123,50 +127,52 @@ mod put_in {
         }
     }
 
-    struct LyingFile {
+    struct UnsyncedFile {
         file: Arc<dyn DiskFile>,
         clock: Arc<SystemClock>,
-        held: Mutex<Held>,
+        pending: Mutex<WriteBuffer>,
     }
 
     #[derive(Default)]
-    struct Held {
-        written_out_ms: u64,
+    struct WriteBuffer {
+        flushed_ms: u64,
         writes: Vec<(u64, Vec<u8>)>,
     }
 
-    impl LyingFile {
-        fn write_out(&self, held: &mut Held) -> io::Result<()> {
-            for (offset, bytes) in held.writes.drain(..) {
+    impl UnsyncedFile {
+        fn flush(&self, pending: &mut WriteBuffer) -> io::Result<()> {
+            for (offset, bytes) in pending.writes.drain(..) {
                 self.file.write_all_at(&bytes, offset)?;
             }
             Ok(())
         }
     }
 
-    impl DiskFile for LyingFile {
+    impl DiskFile for UnsyncedFile {
         fn size(&self) -> io::Result<u64> {
-            self.write_out(&mut self.held.lock())?;
+            self.flush(&mut self.pending.lock())?;
             self.file.size()
         }
 
         fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-            self.write_out(&mut self.held.lock())?;
+            self.flush(&mut self.pending.lock())?;
             self.file.read_at(buffer, offset)
         }
 
         fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
-            let mut held = self.held.lock();
-            // Writes that prepare a file are not held back, because the log would not open without them.
+            let mut pending = self.pending.lock();
+            // Writes that prepare a file are not delayed, because the log would not open without
+            // them.
             if offset == 0 || bytes.iter().all(|byte| *byte == 0) {
-                self.write_out(&mut held)?;
+                self.flush(&mut pending)?;
                 return self.file.write_at(bytes, offset);
             }
-            held.writes.push((offset, bytes.to_vec()));
+
+            pending.writes.push((offset, bytes.to_vec()));
             let now = self.clock.now_ms();
-            if now > held.written_out_ms + HELD_BACK_MS {
-                self.write_out(&mut held)?;
-                held.written_out_ms = now;
+            if now > pending.flushed_ms + WRITE_DELAY_MS {
+                self.flush(&mut pending)?;
+                pending.flushed_ms = now;
             }
             Ok(bytes.len())
         }

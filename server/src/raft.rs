@@ -1,5 +1,5 @@
 //! Consensus: orders commands in the Raft log and applies them on every member. Only this module
-//! uses the consensus library's names. The layers above use [`Consensus`], [`View`] and [`ApplyListener`].
+//! uses openraft. The layers above use [`Consensus`], [`View`] and [`ApplyListener`].
 //!
 //! ```text
 //!   propose ─► core task ─► log.rs ─► write-ahead log (its own thread: one fsync for all queued entries)
@@ -10,15 +10,15 @@
 //!
 //! | task            | owns            | input                        | bound                    | when full            |
 //! |-----------------|-----------------|------------------------------|--------------------------|----------------------|
-//! | core (library)  | Raft's state    | proposals, read requests     | the node's admission     | refused before here  |
-//! | apply (library) | the machine     | committed entries, from log  | store's backlog in bytes | waits for the disk   |
+//! | core (openraft)  | Raft's state    | proposals, read requests     | the node's admission     | refused before here  |
+//! | apply (openraft) | the machine     | committed entries, from log  | store's backlog in bytes | waits for the disk   |
 //! | log thread      | segment files   | entries, votes               | the node's admission     | refused before here  |
 //! | store thread    | the database    | batches of writes            | bytes                    | apply waits          |
-//! | replication, heartbeat (library, one of each per follower) | a stream to the follower | the log | the connection's window | stops reading |
+//! | replication, heartbeat (openraft, one of each per follower) | a stream to the follower | the log | the connection's window | stops reading |
 //! | appending (one per incoming stream) | its requests | a leader's entries | 8 MiB not yet written | stops reading |
 //! | heartbeat relay | the latest heartbeat | the leader's heartbeats | 4,096 waiting for the disk | keeps the latest |
 //! | monitor         | the health      | disks, contacts, the clock   |                          |                      |
-//! | receiving a snapshot | a store being filled | pieces       | one at a time            | the sender waits     |
+//! | receiving a snapshot | a store being filled | chunks       | one at a time            | the sender waits     |
 
 mod answers;
 mod apply;
@@ -27,6 +27,7 @@ mod config;
 mod contacts;
 mod disks;
 mod durable;
+mod erased;
 mod failure_detector;
 mod handover;
 mod health;
@@ -72,13 +73,13 @@ pub use membership::{Change, ChangeError, Follower, Participant, Roster};
 pub use types::{Deferred, Held, LeaderTerm, Reply};
 pub use view::{HistoryGuard, Pin, View};
 
-use crate::erased::Erased;
 use crate::metrics::Meters;
 use crate::peers::Peers;
 use answers::FollowerAnswers;
 use apply::StateMachine;
 use contacts::Contacts;
 use durable::Durable;
+use erased::Erased;
 use failure_detector::FailureDetector;
 use log_guard::LogGuard;
 use revocations::Revocations;
@@ -131,7 +132,7 @@ pub struct Progress {
     pub purged: u64,
 }
 
-/// The consensus library's handle.
+/// openraft's handle.
 type Raft = Erased<openraft::Raft<TypeConfig, StateMachine>>;
 
 /// Handle to this member's part in the consensus.
@@ -164,8 +165,9 @@ impl Consensus {
     ) -> Result<Consensus, StartError> {
         let config = config::config(&options)?;
         load::check_agreement(&wal, view.store()).map_err(StartError::new)?;
+
         let outgoing = OutgoingSnapshots::default();
-        let taker =
+        let snapshot_receiver =
             network::SnapshotReceiver { view: view.clone(), record_bytes_max: options.record_bytes_max };
         let sole_voter = SoleVoter::new(options.member);
         let inspector = wal.inspector();
@@ -173,6 +175,7 @@ impl Consensus {
         let guard = log.guard();
         let durable = log.durable();
         let revocations = log.revocations.clone();
+
         let machine = StateMachine::new(
             sole_voter.clone(),
             view.clone(),
@@ -183,49 +186,49 @@ impl Consensus {
             options.meters.clone(),
         );
         let machine = machine.map_err(StartError::new)?;
-        let heavy_log = machine.snapshot_due();
+        let snapshot_due = machine.snapshot_due();
         let applied = machine.applied_index();
         guard.set_applied_at_start(*applied.borrow());
 
         let contacts = Contacts::default();
-        let answers = FollowerAnswers::new(options.member);
+        let acks = FollowerAnswers::new(options.member);
         let interval = Duration::from_millis(options.heartbeat_ms);
-        let heartbeats =
-            network::Heartbeats { interval, contacts: contacts.clone(), answers: answers.clone() };
+        let heartbeats = network::Heartbeats { interval, contacts: contacts.clone(), answers: acks.clone() };
         let network = network::Network::new(peers.clone(), heartbeats, outgoing, options.meters.clone());
         let raft = openraft::Raft::new(options.member, config, network, log, machine).await;
         let raft = Raft::new(raft.map_err(StartError::new)?);
-        tokio::spawn(keep_log_short(raft.clone(), heavy_log));
+        tokio::spawn(keep_log_short(raft.clone(), snapshot_due));
 
         let meters = options.meters.leaders.clone();
         let parts = monitor::Parts { raft, peers, contacts, guard, applied, meters };
-        Ok(Consensus::supervise(parts, inspector, taker, durable, sole_voter, revocations, answers))
+        Ok(Consensus::supervise(parts, inspector, snapshot_receiver, durable, sole_voter, revocations, acks))
     }
 
     /// Starts the tasks that detect failures, and returns the handle.
     fn supervise(
         parts: monitor::Parts,
         wal: Inspector,
-        taker: network::SnapshotReceiver,
+        snapshot_receiver: network::SnapshotReceiver,
         durable: Durable,
         sole_voter: SoleVoter,
         revocations: Revocations,
-        answers: FollowerAnswers,
+        acks: FollowerAnswers,
     ) -> Consensus {
         let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
         if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.own().0) {
             tokio::spawn(failure_detector::announce_restart(raft.clone(), peers.clone(), codec::vote(vote)));
         }
 
-        let view = Arc::downgrade(&taker.view);
+        let view = Arc::downgrade(&snapshot_receiver.view);
         let health = monitor::start(parts, wal, view.clone());
         let leadership = leadership::follow(raft.clone(), peers.clone(), view, health.clone(), meters);
         let inbound =
             network::Inbound::start(raft.clone(), guard.clone(), contacts.clone(), peers.answer_timeout());
         let detector = FailureDetector::start(raft.clone(), peers.clone(), inbound.clone());
-        let replication = network::Service::new(raft.clone(), peers.clone(), taker, inbound, detector);
+        let replication =
+            network::Service::new(raft.clone(), peers.clone(), snapshot_receiver, inbound, detector);
 
-        let company = Arc::default();
+        let proposed = Arc::default();
         Consensus {
             raft,
             peers,
@@ -236,14 +239,14 @@ impl Consensus {
             durable,
             sole_voter,
             revocations,
-            answers,
+            answers: acks,
             contacts,
             guard,
-            company,
+            company: proposed,
         }
     }
 
-    /// Returns the gRPC service that answers the other members' calls.
+    /// Returns the gRPC service that handles the other members' calls.
     pub fn replication(&self) -> ReplicationServer<network::Service> {
         self.replication.clone()
     }
@@ -254,6 +257,7 @@ impl Consensus {
         if members.is_empty() || self.raft.is_initialized().boxed().await.map_err(StartError::new)? {
             return Ok(());
         }
+
         let members: BTreeMap<u64, Peer> =
             members.into_iter().map(|(id, peer_urls)| (id, Peer { peer_urls, voter_wanted: true })).collect();
         match self.raft.initialize(members).boxed().await {
@@ -268,8 +272,8 @@ impl Consensus {
     /// this does nothing: none knows what is committed before it has heard from a leader.
     pub async fn recover(&self) -> Result<(), StartError> {
         let mut voters = self.raft.voter_ids();
-        let alone = voters.next() == Some(*self.raft.node_id()) && voters.next().is_none();
-        if alone {
+        let is_sole_voter = voters.next() == Some(*self.raft.node_id()) && voters.next().is_none();
+        if is_sole_voter {
             self.sole_voter.begin();
             self.raft.wait_for_recovery(None).boxed().await.map_err(StartError::new)?;
             self.raft.trigger().elect(false).await.map_err(StartError::new)?;
@@ -286,16 +290,17 @@ impl Consensus {
     }
 
     /// Proposes a command. The returned future waits until it is committed and applied, and returns
-    /// its outcome. `held` is dropped when the outcome is known, even if the caller has gone away long
-    /// before.
+    /// its outcome. `reservation` is dropped when the outcome is known, even if the caller has gone
+    /// away long before.
     pub fn propose(
         &self,
         proposal: Proposal,
-        held: Held,
+        reservation: Held,
     ) -> impl Future<Output = Result<Reply, Unavailable>> + Send + use<> {
-        let (waiting, outcome) = Waiting::new(held);
+        let (responder, outcome) = Waiting::new(reservation);
         self.company.notify_waiters();
-        let submitted = submit(self.raft.client_write_ff(proposal, Some(waiting)));
+        let submitted = submit(self.raft.client_write_ff(proposal, Some(responder)));
+
         async move {
             submitted?;
             match outcome.await {
@@ -311,7 +316,8 @@ impl Consensus {
         }
     }
 
-    /// Proposes a command, and returns its position once it is committed, without waiting for apply.
+    /// Proposes a command, and returns its position once it is committed, without waiting for
+    /// apply.
     pub async fn commit(&self, proposal: Proposal) -> Result<Position, Unavailable> {
         let (proposer, committed) = oneshot::channel();
         submit(self.raft.client_write_ff(proposal, Some(Waiting::Commit(Some(proposer)))))?;
@@ -338,15 +344,16 @@ impl Consensus {
         proposal: Proposal,
         number: u64,
         refused: &mpsc::Sender<u64>,
-        held: Held,
+        reservation: Held,
     ) -> Result<(), Unavailable> {
         let is_refusal = |outcome: &ClientWriteResult<TypeConfig>| {
             matches!(outcome, Err(ClientWriteError::ForwardToLeader(_)))
         };
+
         self.company.notify_waiters();
-        let waiting = Waiting::Elsewhere { number, is_refusal, refused: refused.clone(), held };
+        let responder = Waiting::Elsewhere { number, is_refusal, refused: refused.clone(), reservation };
         let leader = CommittedLeaderId { term: leader_term.term, node_id: leader_term.member };
-        submit(self.raft.write(proposal).with_leader(leader).responder(waiting).into_future())
+        submit(self.raft.write(proposal).with_leader(leader).responder(responder).into_future())
     }
 
     /// Returns the term in which this member leads, and the index of the last entry of its log.
@@ -354,25 +361,28 @@ impl Consensus {
     /// does not lead: after a restart, for example, a former leader's log does not show which
     /// entries of that term the others have.
     pub async fn leader_log_end(&self) -> Result<(u64, u64), Unavailable> {
-        let led = self.raft.with_raft_state(|state| {
-            let leads = state.server_state == ServerState::Leader;
-            leads.then(|| (state.vote_ref().leader_id.term, state.log_ids.last().map_or(0, |id| id.index())))
+        let log_end = self.raft.with_raft_state(|state| {
+            let is_leader = state.server_state == ServerState::Leader;
+            is_leader
+                .then(|| (state.vote_ref().leader_id.term, state.log_ids.last().map_or(0, |id| id.index())))
         });
-        led.boxed().await.map_err(|_| Unavailable::Stopped)?.ok_or(Unavailable::NoLeader)
+        log_end.boxed().await.map_err(|_| Unavailable::Stopped)?.ok_or(Unavailable::NoLeader)
     }
 
     /// Confirms with a quorum, after this call began, that this member leads. Returns the index up
     /// to which a member must have applied entries, so that a read there sees all writes
-    /// acknowledged before. Waits as long as no quorum answers.
+    /// acknowledged before. Waits as long as no quorum responds.
     pub async fn read_index(&self) -> Result<u64, Unavailable> {
         let read = self.answers.begin_read();
-        let proof =
+        let options =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.peers.answer_timeout());
-        let proof = self.raft.get_read_linearizer(proof).boxed().await.map_err(|error| match error {
+        let proof = self.raft.get_read_linearizer(options).boxed().await.map_err(|error| match error {
             RaftError::Fatal(_) => Unavailable::Stopped,
             RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => Unavailable::NoLeader,
             RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => Unavailable::LeaderChanged,
         })?;
+
+        // openraft's proof is not sufficient; see `FollowerAnswers`.
         let index = proof.read_log_id();
         let term = index.committed_leader_id().term;
         let metrics = self.raft.server_metrics().borrow_watched().clone();
@@ -381,7 +391,7 @@ impl Consensus {
         tokio::select! {
             biased;
             () = self.answers.quorum(voters, term, read) => Ok(index.index()),
-            _ = leadership.wait_for(|now| !now.here || now.term != term) => Err(Unavailable::LeaderChanged),
+            _ = leadership.wait_for(|state| !state.here || state.term != term) => Err(Unavailable::LeaderChanged),
         }
     }
 
@@ -447,14 +457,14 @@ impl Consensus {
 
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().boxed().await {
-            tracing::warn!(%error, "the consensus task did not end in good order");
+            tracing::warn!(%error, "the Raft task did not shut down cleanly");
         }
     }
 }
 
-/// Passes a proposal to the consensus task. This never waits, because the task's queue has room for more
-/// proposals than a member may have in flight. So the library's future, which is far larger than all
-/// that a request needs otherwise, can stay on the stack.
+/// Passes a proposal to the consensus task. This never waits, because the task's queue has room for
+/// more proposals than a member may have in flight. So openraft's future, which is far larger than
+/// all that a request needs otherwise, can stay on the stack.
 fn submit<E>(proposal: impl Future<Output = Result<(), E>>) -> Result<(), Unavailable> {
     match unconstrained(proposal).now_or_never() {
         Some(submitted) => submitted.map_err(|_| Unavailable::Stopped),
@@ -464,9 +474,9 @@ fn submit<E>(proposal: impl Future<Output = Result<(), E>>) -> Result<(), Unavai
 
 /// Triggers a snapshot whenever the log has become large, until consensus ends. Holds no reference
 /// to the state, because this task may outlive it.
-async fn keep_log_short(raft: Raft, heavy_log: Arc<Notify>) {
+async fn keep_log_short(raft: Raft, snapshot_due: Arc<Notify>) {
     loop {
-        heavy_log.notified().await;
+        snapshot_due.notified().await;
         if raft.trigger().snapshot().await.is_err() {
             return;
         }

@@ -59,7 +59,9 @@ pub enum Error {
     Log(#[from] tenure_disk::wal::OpenError),
     #[error("{0}")]
     Store(#[from] tenure_disk::store::OpenError),
-    #[error("cannot listen on {address}: {source}; is another server running there? choose another --{flag}")]
+    #[error(
+        "cannot listen on {address}: {source}; check for another server on this address, or change --{flag}"
+    )]
     Listen { address: SocketAddr, flag: &'static str, source: std::io::Error },
     #[error("cannot listen on the unix socket {}: {source}; choose another --{flag}", path.display())]
     ListenUnix { path: PathBuf, flag: &'static str, source: std::io::Error },
@@ -78,7 +80,7 @@ pub enum Error {
     #[error("{0}")]
     NewCluster(#[from] tenure_state::Fatal),
     #[error(
-        "cannot lock memory as --memory-mlock asks: {0}; allow it (LimitMEMLOCK=infinity in the unit, or ulimit -l), or leave the flag out"
+        "cannot lock memory for --memory-mlock: {0}; raise the limit (LimitMEMLOCK=infinity in the unit, or ulimit -l), or remove the flag"
     )]
     MemoryLock(rustix::io::Errno),
     #[error("cannot start the runtime: {0}")]
@@ -86,11 +88,11 @@ pub enum Error {
     #[error("cannot wait for signals: {0}")]
     Signals(std::io::Error),
     #[error(
-        "member {0} was removed from the cluster, and its id never returns; to have it back, add it anew (etcdctl member add) and \
+        "member {0} was removed from the cluster, and its ID cannot be reused; to rejoin, add it again (etcdctl member add) and \
          start it with an empty --data-dir and --initial-cluster-state=existing"
     )]
     Removed(MemberId),
-    #[error("this member had to stop: {0}")]
+    #[error("this member stopped after a fatal error: {0}")]
     Failed(String),
 }
 
@@ -104,6 +106,7 @@ pub fn run(config: Config, supervisor: &Supervisor) -> Result<(), Error> {
         1 => ServingThreads::default(),
         threads => ServingThreads::start(threads).map_err(Error::Runtime)?,
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(Error::Runtime)?.block_on(serve(config, supervisor, Arc::new(threads)))
 }
@@ -122,8 +125,9 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     lock_memory(&config)?;
     let disk = Arc::new(Files);
     let data_dir = DataDir::open(&*disk, &config.data_dir)?;
-    let secure = Secure::of(&config)?;
-    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.ports_shared, tls: secure.peers });
+    let tls = Secure::of(&config)?;
+    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.ports_shared, tls: tls.peers });
+
     // One future for the whole run, so that no signal is lost between two phases.
     let mut signal = pin!(signal());
     let identity = tokio::select! {
@@ -131,117 +135,129 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         identity = identity(&config, &data_dir, &net) => identity?,
         signal = &mut signal => return stopped_early(signal),
     };
-    let listeners = listen(&config.listen, &config.listen.client, &secure.clients, "listen-client-urls")?;
+
+    let listeners = listen(&config.listen, &config.listen.client, &tls.clients, "listen-client-urls")?;
     let metrics_listeners =
-        listen(&config.listen, &config.listen.metrics, &secure.clients, "listen-metrics-urls")?;
-    let dns_doors = dns::open(&config.dns.listen).await?;
-    let (early, late) = split_peer_urls(&config.listen.peer, &data_dir);
-    let mut doors = peer_listeners(&*net, early).await?;
+        listen(&config.listen, &config.listen.metrics, &tls.clients, "listen-metrics-urls")?;
+    let dns_listeners = dns::open(&config.dns.listen).await?;
+    let (early_urls, late_urls) = split_peer_urls(&config.listen.peer, &data_dir);
+    let mut peer_sockets = peer_listeners(&*net, early_urls).await?;
+
     let registry = Arc::new(Registry::default());
     let meters = Arc::new(Meters::new(&registry, config.warning_apply_duration));
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::start());
     let tokens = Tokens::new(&config.auth.tokens, clock.clone()).map_err(Error::Tokens)?;
     let node = start(&config, clock, disk, &data_dir, &identity, net.clone(), meters).await?;
-    doors.extend(peer_listeners(&*net, late).await?);
+    peer_sockets.extend(peer_listeners(&*net, late_urls).await?);
 
     let (stop, stopping) = watch::channel(false);
     let checks = Checks::new(&config.check_networks, &node, &registry);
-    let mut peer_servers = serve_peers(&node, &checks, doors);
+    let mut peer_servers = serve_peers(&node, &checks, peer_sockets);
     let clients = Arc::new(Traffic::default());
     let scrape = Scrape::new(&node, (identity.cluster, identity.member), registry.clone(), clients.clone());
     let pages = Arc::new(Pages::new(&node, scrape, &registry));
+
     let mut servers = Servers::new();
     // Started before the client API, so that operators can see that this member does not serve
     // clients yet.
     serve_pages(&config, &pages, metrics_listeners, &stopping, &mut servers);
-    let ready = dns::serve(&config, &node, &registry, dns_doors, &stopping, &mut servers);
-    let ended = tokio::select! {
+    let dns_ready = dns::serve(&config, &node, &registry, dns_listeners, &stopping, &mut servers);
+
+    let early_exit = tokio::select! {
         biased;
         error = must_stop(&node) => Some(Err(error)),
         ready = startup::ready(&config, &node, &data_dir, &identity, &net) => ready.err().map(Err),
         signal = &mut signal => Some(stopped_early(signal)),
     };
-    if let Some(ended) = ended {
+    if let Some(early_exit) = early_exit {
         peer_servers.shutdown().await;
         node.stop().await;
-        return ended;
+        return early_exit;
     }
 
     pages.set_serving(true);
     let audit = api::AuditLayer::new(&config)?;
     let grpc = Arc::new(Grpc::new(&registry, config.warning_unary_request_duration));
-    let front = Front { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
-    serve_clients(&config, &node, &identity, front, listeners, &stopping, &mut servers);
-    ready.send_replace(true);
+    let frontend = Front { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
+    serve_clients(&config, &node, &identity, frontend, listeners, &stopping, &mut servers);
+    dns_ready.send_replace(true);
     servers.spawn(checks.run_until(stopped(stopping.clone())));
     announce(&config, &identity, &node);
     supervisor.ready();
 
-    let ended = tokio::select! {
-        told = stop_requested(&node, signal) => told,
+    let outcome = tokio::select! {
+        result = stop_requested(&node, signal) => result,
         error = must_stop(&node) => Err(error),
     };
+
     supervisor.stopping();
     stop.send_replace(true);
     end(node, servers, peer_servers).await;
     tracing::info!("stopped");
-    ended
+    outcome
 }
 
 /// Starts a server for each listener for the other members. They are served until the clients' last
 /// requests have ended, because those need them; see [`end`].
-fn serve_peers(node: &Node, checks: &Checks, doors: Vec<Box<dyn PeerListener>>) -> PeerServers {
+fn serve_peers(node: &Node, checks: &Checks, listeners: Vec<Box<dyn PeerListener>>) -> PeerServers {
     let mut servers = PeerServers::new();
-    for door in doors {
+    for listener in listeners {
         let never = std::future::pending();
         let services = node.peer_services([checks.service()]);
-        servers.spawn(peers::serve(door, services, node.peers.clone(), never));
+        servers.spawn(peers::serve(listener, services, node.peers.clone(), never));
     }
     servers
 }
 
 fn lock_memory(config: &Config) -> Result<(), Error> {
-    match config.memory_locked {
-        true => mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(Error::MemoryLock),
-        false => Ok(()),
+    if !config.memory_locked {
+        return Ok(());
     }
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(Error::MemoryLock)
 }
 
-/// Stops a member whose client listeners have been told to close. Peers are served and consensus
+/// Stops a member whose client listeners are closing. Peers are served and consensus
 /// goes on until the clients' requests have ended. Otherwise a former leader would not learn that
 /// its last entries were committed, and a forwarded proposal would not come back through the log.
 async fn end(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
-    let led = node.consensus.leadership().borrow().here;
+    let was_leader = node.consensus.leadership().borrow().here;
     node.watches.stop();
     if tokio::time::timeout(DRAIN, async { while servers.join_next().await.is_some() {} }).await.is_err() {
-        tracing::warn!("some requests did not end in {} s; they are cut off", DRAIN.as_secs());
+        tracing::warn!("aborting requests that did not finish within {} s", DRAIN.as_secs());
     }
+
     crate::offload::stop().await;
     servers.shutdown().await;
+
     // Another member that was stopped meanwhile may have transferred its leadership to this one.
-    if !led && node.consensus.failure().is_none() {
+    if !was_leader && node.consensus.failure().is_none() {
         node.members.hand_over_leadership().await;
     }
+
     peer_servers.shutdown().await;
     node.stop().await;
 }
 
-/// Returns the peer URLs to bind before and after the store is loaded. A new member must not store its
-/// identity if its port is taken. Any other binds late, because followers detect a restarted leader by
-/// its refused connections.
+/// Returns the peer URLs to bind before and after the store is loaded. A new member must not store
+/// its identity if its port is taken. Any other binds late, because followers detect a restarted
+/// leader by its refused connections.
 fn split_peer_urls<'a>(urls: &'a [ListenUrl], data_dir: &DataDir) -> (&'a [ListenUrl], &'a [ListenUrl]) {
     if data_dir.was_claimed() { (&[], urls) } else { (urls, &[]) }
 }
 
 /// Opens the listeners for the other members.
 async fn peer_listeners(net: &dyn Net, urls: &[ListenUrl]) -> Result<Vec<Box<dyn PeerListener>>, Error> {
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for (address, schemes) in addresses(urls) {
         let ListenAddress::Tcp(address) = *address else { continue };
-        let door = net.listen(address, schemes).await;
-        doors.push(door.map_err(|source| Error::Listen { address, flag: "listen-peer-urls", source })?);
+        let listener = net.listen(address, schemes).await;
+        listeners.push(listener.map_err(|source| Error::Listen {
+            address,
+            flag: "listen-peer-urls",
+            source,
+        })?);
     }
-    Ok(doors)
+    Ok(listeners)
 }
 
 async fn stopped(mut stopping: watch::Receiver<bool>) {
@@ -254,8 +270,9 @@ async fn identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Re
     if let Some(identity) = data_dir.identity(config.initial_cluster_token())? {
         return Ok(identity);
     }
-    let patience = config.raft.election_timeout;
-    Ok(joining::begin(&config.bootstrap()?, config.initial_cluster_state(), net, patience).await?)
+
+    let timeout = config.raft.election_timeout;
+    Ok(joining::begin(&config.bootstrap()?, config.initial_cluster_state(), net, timeout).await?)
 }
 
 /// Logs that the member serves clients, its addresses, and a command to try.
@@ -265,23 +282,25 @@ fn announce(config: &Config, identity: &Identity, node: &Node) {
         name = config.name, member = %identity.member, cluster = %identity.cluster, urls = urls.join(","),
         data_dir = %config.data_dir.display(), "ready to serve client requests"
     );
+
     if node.view.auth_enabled() {
         return;
     }
     tracing::info!("try: etcdctl --endpoints={} put hello world", urls.first().map_or("", String::as_str));
     if let Some(url) = open_url(config) {
         tracing::warn!(
-            "whoever reaches {url} may read and write everything; `tenure auth enable --help` says how to ask for logins"
+            "authentication is disabled: any client that can reach {url} can read and write all data; see `tenure auth enable --help`"
         );
     }
 }
 
 /// Returns a URL that other machines can reach without a client certificate.
 fn open_url(config: &Config) -> Option<&ListenUrl> {
-    let asks = config.listen.client_tls.as_ref().is_some_and(|tls| tls.trust != Trust::Anyone);
+    let requires_client_cert =
+        config.listen.client_tls.as_ref().is_some_and(|tls| tls.trust != Trust::Anyone);
     let is_open = |url: &&ListenUrl| {
         let is_reachable = url.tcp_address().is_some_and(|address| !address.ip().is_loopback());
-        is_reachable && !(asks && url.url().scheme() == Scheme::Https)
+        is_reachable && !(requires_client_cert && url.url().scheme() == Scheme::Https)
     };
     config.listen.client.iter().find(is_open)
 }
@@ -298,7 +317,7 @@ async fn stop_requested(
 }
 
 fn stopped_early(signal: std::io::Result<&str>) -> Result<(), Error> {
-    tracing::info!("received {}: stopping before this member served", signal.map_err(Error::Signals)?);
+    tracing::info!("received {}: stopping during startup", signal.map_err(Error::Signals)?);
     Ok(())
 }
 
@@ -316,6 +335,7 @@ async fn signal() -> std::io::Result<&'static str> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+
     tokio::select! {
         _ = terminate.recv() => Ok("SIGTERM"),
         _ = interrupt.recv() => Ok("SIGINT"),

@@ -23,7 +23,7 @@ pub fn here() -> bool {
 
 /// The work ended without a result: it panicked, or the member is stopping.
 #[derive(Debug, thiserror::Error)]
-#[error("work that was given to a thread of its own ended early")]
+#[error("a blocking task panicked or was cancelled")]
 pub struct EndedEarly;
 
 /// Runs work that waits for the disk or takes long, without blocking the runtime's thread.

@@ -34,9 +34,10 @@ impl Supervisor {
         let Some(socket) = &self.socket else { return };
         let sent = address(socket)
             .and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
+
         if let Err(error) = sent {
             tracing::warn!(
-                "cannot tell {message} to {}: {error}; is NOTIFY_SOCKET systemd's?",
+                "cannot send {message} to {}: {error}; check that NOTIFY_SOCKET is systemd's socket",
                 socket.display()
             );
         }
@@ -62,8 +63,10 @@ mod tests {
         let path = directory.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
         let supervisor = Supervisor::at(Some(path.into()));
+
         supervisor.ready();
         supervisor.stopping();
+
         let mut message = [0; 64];
         for expected in ["READY=1", "STOPPING=1"] {
             let length = systemd.recv(&mut message).unwrap();
@@ -72,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abstract_name_follows_an_at_sign() {
+    fn at_sign_selects_an_abstract_socket() {
         let address = address(&"@tenure".into()).unwrap();
         assert_eq!(address.as_abstract_name(), Some(&b"tenure"[..]));
         Supervisor::at(None).ready();

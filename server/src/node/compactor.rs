@@ -67,20 +67,22 @@ impl Compactor {
     /// Samples the revision ten times per period, or every six minutes if that is more often. Ten
     /// samples apart, it compacts at the oldest one, which is a period old.
     async fn by_time(&self, period: Duration) {
-        let often = period.min(TIME_PERIOD_MAX) / SAMPLES;
-        let reach = (period.as_millis() / often.as_millis().max(1)) as usize;
-        let mut notes = VecDeque::with_capacity(reach + 1);
-        let mut since_last = 0;
+        let sample_interval = period.min(TIME_PERIOD_MAX) / SAMPLES;
+        let samples_per_period = (period.as_millis() / sample_interval.as_millis().max(1)) as usize;
+        let mut samples = VecDeque::with_capacity(samples_per_period + 1);
+        let mut samples_since_compaction = 0;
+
         loop {
-            notes.push_back(self.view.machine().revision());
-            tokio::time::sleep(often).await;
-            since_last += 1;
-            if notes.len() < reach {
+            samples.push_back(self.view.machine().revision());
+            tokio::time::sleep(sample_interval).await;
+            samples_since_compaction += 1;
+            if samples.len() < samples_per_period {
                 continue;
             }
-            let oldest = notes.pop_front().expect("a note was just pushed");
-            if since_last >= SAMPLES {
-                since_last = 0;
+
+            let oldest = samples.pop_front().expect("a sample was just pushed");
+            if samples_since_compaction >= SAMPLES {
+                samples_since_compaction = 0;
                 self.compact(oldest).await;
             }
         }
@@ -98,48 +100,52 @@ impl Compactor {
     /// the older half of the time that the history spans, so that a client that has just lost its
     /// connection can resume its watch. Does nothing while no client uses these keys.
     pub async fn bound_internal(self, bytes_max: u64) {
-        let mut notes = VecDeque::new();
+        let mut samples = VecDeque::new();
         loop {
-            notes.push_back(self.view.machine().revision());
+            samples.push_back(self.view.machine().revision());
             tokio::time::sleep(INTERNAL_LOOK).await;
-            if notes.len() > INTERNAL_NOTES_MAX {
-                notes.pop_front();
+            if samples.len() > INTERNAL_NOTES_MAX {
+                samples.pop_front();
             }
+
             let (bytes, level) = {
                 let machine = self.view.machine();
                 (machine.index().internal_history_bytes(), machine.level())
             };
-            let leads = self.consensus.leadership().borrow().here;
-            if !leads || level < INTERNAL_HISTORY || bytes <= bytes_max {
+            let is_leader = self.consensus.leadership().borrow().here;
+            if !is_leader || level < INTERNAL_HISTORY || bytes <= bytes_max {
                 continue;
             }
-            notes.drain(..notes.len() / 2);
-            let Some(revision) = notes.front().copied() else { continue };
+
+            samples.drain(..samples.len() / 2);
+            let Some(revision) = samples.front().copied() else { continue };
             if revision <= self.view.machine().floors().internal {
                 continue;
             }
+
             let request = CompactInternal { revision: revision.0 };
             match self.writer.write_own(command(Operation::CompactInternal(request))).await {
-                Ok(_) => tracing::debug!(%revision, bytes, "gave up history of the server's own keys"),
+                Ok(_) => tracing::debug!(%revision, bytes, "compacted the history of internal keys"),
                 Err(error) => {
-                    tracing::debug!(?error, "could not give up history of the server's own keys yet")
+                    tracing::debug!(?error, "cannot compact the history of internal keys; retrying")
                 }
             }
         }
     }
 
     async fn compact(&self, revision: Revision) {
-        let leads = self.consensus.leadership().borrow().here;
-        if !leads || revision <= self.view.machine().compacted() {
+        let is_leader = self.consensus.leadership().borrow().here;
+        if !is_leader || revision <= self.view.machine().compacted() {
             return;
         }
+
         let request = CompactionRequest { revision: revision.0, physical: false };
         match self.writer.write_own(command(Operation::Compact(request))).await {
             Ok(_) => tracing::info!(%revision, "compacted history"),
             // Another compaction was faster.
             Err(Error::Refused(Refusal::Compacted)) => {}
             Err(error) => {
-                tracing::warn!(%revision, ?error, "could not compact history; trying again next time")
+                tracing::warn!(%revision, ?error, "cannot compact history; retrying at the next interval")
             }
         }
     }

@@ -9,9 +9,9 @@ use crate::raft::Unavailable;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Error {
-    /// The state machine refused the request. Every member would give the same answer.
+    /// The state machine refused the request. Every member would give the same response.
     Refused(Refusal),
-    /// The cluster could not be reached, or did not answer.
+    /// The cluster could not be reached, or did not respond.
     Unavailable(Unavailable),
     /// The request is larger than `--max-request-bytes`; it was not proposed.
     TooLarge,

@@ -9,13 +9,14 @@
 //! ```
 //!
 //! The member that received a proposal also answers it, when it applies the entry and recognises
-//! its trailer. So an answer never describes a state that this member has not reached, and the
-//! leader has no answer to send.
+//! its trailer. So a response never describes a state that this member has not reached, and the
+//! leader has no response to send.
 //!
 //! **Proposals during a change of leader.** A proposal is sent for one leadership
-//! ([`LeaderTerm`](crate::raft::LeaderTerm)) and is written in that term or not at all. Once this member
-//! has applied an entry of a later term, proposals that were sent for an earlier one and are not
-//! applied never will be. They are sent again to the new leader, and clients notice only the delay.
+//! ([`LeaderTerm`](crate::raft::LeaderTerm)) and is written in that term or not at all. Once this
+//! member has applied an entry of a later term, proposals that were sent for an earlier one and are
+//! not applied never will be. They are sent again to the new leader, and clients notice only the
+//! delay.
 
 pub mod leader_stream;
 mod leases;

@@ -40,12 +40,14 @@ pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash,
         if at < compacted {
             return Err(Refusal::Compacted.into());
         }
+
         let hash = above(view.clone(), compacted, at).await?;
         // Otherwise, records above this floor may have been removed before they were read.
         if view.machine().compacted() == compacted {
             return Ok(HistoryHash { hash, at, compacted, current });
         }
     }
+
     Err(Unavailable::Busy.into())
 }
 

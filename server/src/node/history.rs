@@ -36,15 +36,15 @@ pub async fn read(
     request: &HistoryRequest,
 ) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
     let HistoryRequest { interval, from, upto, .. } = request.clone();
-    let found = if large.contains(from) {
+    let result = if large.contains(from) {
         Found::Large(from)
     } else {
         let view = view.clone();
         step(move || read_small(&view, &interval, from, upto)).await?
     };
 
-    match found {
-        Found::Small(changes, reached) => Ok((changes, reached)),
+    match result {
+        Found::Small(changes, last_revision) => Ok((changes, last_revision)),
         Found::Large(revision) => {
             let change = large.get_or_load(revision, read_large(view.clone(), revision)).await?;
             Ok((vec![change], revision))
@@ -64,14 +64,14 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
     let scan = step(move || store.scanner(Place::first_of(revision), Place::first_of(revision.next())));
     let mut state = Large::new((view, scan.await?, Vec::new()));
 
-    let mut more = true;
-    while more {
-        (state, more) = step(move || {
+    let mut has_more = true;
+    while has_more {
+        (state, has_more) = step(move || {
             let (view, scan, events) = state.get_mut();
             let all = Interval::From(Box::default());
             let chunk = scan.chunk(LARGE_EVENTS, BYTES_AT_ONCE)?;
-            for (place, record) in &chunk.records {
-                events.extend(event(view, &all, *place, record)?);
+            for (record_id, record) in &chunk.records {
+                events.extend(event(view, &all, *record_id, record)?);
             }
             Ok((state, chunk.next.is_some()))
         })
@@ -88,46 +88,50 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
 fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<Found, Fatal> {
     let mut scan = view.store().scanner(Place::first_of(from), Place::first_of(upto.next()))?;
     let mut records = Vec::new();
-    let reached = loop {
+    let last_revision = loop {
         let chunk = scan.chunk(RECORDS_AT_ONCE, BYTES_AT_ONCE)?;
         records.extend(chunk.records);
         let Some(next) = chunk.next else { break upto };
-        let first = records.first().map_or(next.main, |(place, _): &(Place, Bytes)| place.main);
+        let first = records.first().map_or(next.main, |(record_id, _): &(Place, Bytes)| record_id.main);
         if first < next.main {
             // Leave out the revision that continues in the next chunk.
-            records.retain(|(place, _)| place.main < next.main);
+            records.retain(|(record_id, _)| record_id.main < next.main);
             break Revision(next.main - 1);
         }
         if records.len() >= LARGE_EVENTS {
             return Ok(Found::Large(Revision(first)));
         }
     };
+
     let mut changes = Vec::new();
     for revision in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
         let mut events = Vec::new();
-        for (place, record) in revision {
-            events.extend(event(view, interval, *place, record)?);
+        for (record_id, record) in revision {
+            events.extend(event(view, interval, *record_id, record)?);
         }
         if !events.is_empty() {
             let revision = Revision(revision[0].0.main);
             changes.push(IndexedChange::new(Arc::new(Change { revision, events: events.into() })));
         }
     }
-    Ok(Found::Small(changes, reached))
+    Ok(Found::Small(changes, last_revision))
 }
 
-fn event(view: &View, interval: &Interval, place: Place, record: &Bytes) -> Result<Option<Event>, Fatal> {
-    let kv = KeyValue::decode(record.clone())
-        .map_err(|error| Fatal(format!("the record of revision {} does not decode: {error}", place.main)))?;
+fn event(view: &View, interval: &Interval, record_id: Place, record: &Bytes) -> Result<Option<Event>, Fatal> {
+    let kv = KeyValue::decode(record.clone()).map_err(|error| {
+        Fatal(format!("cannot decode the record of revision {}: {error}", record_id.main))
+    })?;
     if !interval.contains(&kv.key) {
         return Ok(None);
     }
+
     // Some of these records are already removed, so all are skipped. A watch on internal keys alone
     // is cancelled instead.
-    if is_internal(&kv.key) && place.revision() < view.machine().floors().internal {
+    if is_internal(&kv.key) && record_id.revision() < view.machine().floors().internal {
         return Ok(None);
     }
-    let begins = !place.tombstone && kv.version == 1;
-    let previous = view.machine().previous(&kv.key, place.main, begins);
-    Ok(Some(Event { place, key: (&kv.key[..]).into(), record: record.clone(), previous }))
+
+    let is_creation = !record_id.tombstone && kv.version == 1;
+    let previous = view.machine().previous(&kv.key, record_id.main, is_creation);
+    Ok(Some(Event { place: record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }))
 }

@@ -89,19 +89,30 @@ pub struct Parts {
 
 impl Leases {
     pub fn new(parts: Parts) -> Leases {
-        let Parts { view, writer, read_index, counting, consensus, peers, ids, timeout, ttl_min_s } = parts;
+        let Parts {
+            view,
+            writer,
+            read_index,
+            counting: shared_lessor,
+            consensus,
+            peers,
+            ids,
+            timeout,
+            ttl_min_s,
+        } = parts;
         let leadership = consensus.leadership();
-        let elsewhere = RemoteLeases::new(peers.clone(), leadership.clone(), peers.answer_timeout(), timeout);
-        let broadcast = RenewalBroadcast::new(counting.clone(), consensus.clone(), peers.clone());
+        let remote = RemoteLeases::new(peers.clone(), leadership.clone(), peers.answer_timeout(), timeout);
+        let broadcast = RenewalBroadcast::new(shared_lessor.clone(), consensus.clone(), peers.clone());
+
         Leases {
             view,
             writer,
             read_index,
-            counting,
+            counting: shared_lessor,
             broadcast,
             consensus,
             peers,
-            elsewhere,
+            elsewhere: remote,
             ids,
             leadership,
             timeout,
@@ -120,6 +131,7 @@ impl Leases {
         if ttl_s > TTL_MAX_S {
             return Err(Refusal::LeaseTtlTooLarge.into());
         }
+
         let id = if id == 0 { self.ids.next().0 } else { id };
         let ttl = ttl_s.max(self.ttl_min_s);
         let operation = Some(Operation::LeaseGrant(LeaseGrant { id, ttl }));
@@ -127,7 +139,7 @@ impl Leases {
         Ok((LeaseId(id), ttl, written.revision))
     }
 
-    /// Returns the gRPC service with which this member, as a voter, answers leaders.
+    /// Returns the gRPC service with which this member, as a voter, serves leaders.
     pub fn replica_service(&self) -> WitnessServer<replication::Service> {
         replication::Service::server(
             self.counting.clone(),
@@ -163,17 +175,18 @@ impl Leases {
         let mut attempts = self.attempts();
         let ttls = loop {
             let leader = attempts.leader();
-            let answer = async {
+            let request = async {
                 match leader {
                     Leader::Here => self.renew_here(ids).await,
                     Leader::There(_) => self.elsewhere.renew(ids).await.map_err(Error::from),
                     Leader::Nobody => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(ttls) = attempts.settle(answer).await? {
+            if let Some(ttls) = attempts.settle(request).await? {
                 break ttls;
             }
         };
+
         let mut renewed = Renewed { known: Vec::with_capacity(ids.len()), slow: Vec::new() };
         for (id, ttl) in ids.iter().zip(ttls) {
             match ttl {
@@ -189,7 +202,7 @@ impl Leases {
         let mut attempts = self.attempts();
         loop {
             let leader = attempts.leader();
-            let answer = async {
+            let request = async {
                 match leader {
                     Leader::Here => self.renew_patiently_here(ids).await,
                     Leader::There(leader) => {
@@ -198,25 +211,31 @@ impl Leases {
                     Leader::Nobody => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(ttls) = attempts.settle(answer).await? {
+            if let Some(ttls) = attempts.settle(request).await? {
                 return Ok(ttls);
             }
         }
     }
 
     fn attempts(&self) -> Attempts {
-        let until = self.counting.now().plus(self.timeout.as_millis() as u64);
-        Attempts { leadership: self.leadership.clone(), counting: self.counting.clone(), until, asked: None }
+        let deadline = self.counting.now().plus(self.timeout.as_millis() as u64);
+        Attempts {
+            leadership: self.leadership.clone(),
+            counting: self.counting.clone(),
+            until: deadline,
+            asked: None,
+        }
     }
 
-    /// Waits until this member has applied `revision`, and every committed entry that revokes one of
-    /// these leases or their grants.
+    /// Waits until this member has applied `revision`, and every committed entry that revokes one
+    /// of these leases or their grants.
     pub(super) async fn reach_revocations(
         &self,
         ids: &[LeaseId],
         revision: Revision,
     ) -> Result<(), Unavailable> {
-        // A member whose disk hangs would keep a session alive without ever reporting its new grants.
+        // A member whose disk hangs would keep a session alive without ever reporting its new
+        // grants.
         if self.consensus.health().borrow().hung_disk.is_some() {
             return Err(Unavailable::TimedOut);
         }
@@ -240,10 +259,10 @@ impl Leases {
         Ok(self.read_index.confirm_here().await?)
     }
 
-    /// Waits until this member, as the leader, counts the leases' time. That takes one round of
+    /// Waits until this member, as the leader, tracks lease deadlines. That takes one round of
     /// proof after an election.
     pub async fn counted(&self) -> Result<(), Error> {
-        let begun = async {
+        let promoted = async {
             loop {
                 let settled = self.counting.settled.notified();
                 if self.counting.lessor.lock().term().is_some() {
@@ -255,7 +274,8 @@ impl Leases {
                 settled.await;
             }
         };
-        tokio::time::timeout(self.timeout, begun).await.unwrap_or(Err(Unavailable::TimedOut.into()))
+
+        tokio::time::timeout(self.timeout, promoted).await.unwrap_or(Err(Unavailable::TimedOut.into()))
     }
 
     /// Returns the remaining time of a lease, or `None` if it does not exist.
@@ -267,16 +287,17 @@ impl Leases {
     ) -> Result<(Option<TimeToLive>, Revision), Error> {
         let mut attempts = self.attempts();
         self.read_index.confirm().await?;
+
         let remaining = loop {
             let leader = attempts.leader();
-            let answer = async {
+            let request = async {
                 match leader {
                     Leader::Here => self.remaining_here(id).await,
                     Leader::There(leader) => self.elsewhere.remaining(leader, id).await.map_err(Error::from),
                     Leader::Nobody => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(remaining) = attempts.settle(answer).await? {
+            if let Some(remaining) = attempts.settle(request).await? {
                 break remaining;
             }
         };
@@ -286,7 +307,7 @@ impl Leases {
             let machine = view.machine();
             machine.access(author.as_ref())?.time_to_live(id, with_keys, machine.leases())?;
 
-            let left = machine.leases().get(id).zip(remaining).map(|(lease, remaining_s)| TimeToLive {
+            let ttl = machine.leases().get(id).zip(remaining).map(|(lease, remaining_s)| TimeToLive {
                 granted_s: lease.ttl_s,
                 remaining_s: remaining_s.min(lease.ttl_s),
                 keys: lease
@@ -296,7 +317,7 @@ impl Leases {
                     .map(|key| Bytes::copy_from_slice(key))
                     .collect(),
             });
-            Ok((left, machine.revision()))
+            Ok((ttl, machine.revision()))
         };
 
         if !with_keys {
@@ -316,6 +337,7 @@ impl Leases {
     pub(super) async fn remaining_here(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.confirm_here().await?;
         self.counted().await?;
+
         let lessor = self.counting.lessor.lock();
         // The clock returns whole milliseconds, rounded down. Counting the current one as passed
         // makes a lease that was just granted for 90 s show 89, as in etcd.
@@ -323,23 +345,25 @@ impl Leases {
         if lessor.term().is_none() {
             return Err(Unavailable::LeaderChanged.into());
         }
-        Ok(remaining.map(|left| left.remaining_s))
+        Ok(remaining.map(|ttl| ttl.remaining_s))
     }
 
     /// Returns all leases, the earliest deadline first.
     pub async fn list(&self, author: Option<&Author>) -> Result<(Vec<LeaseId>, Revision), Error> {
         let mut attempts = self.attempts();
         self.read_index.confirm().await?;
+
         loop {
             let leader = attempts.leader();
-            let answer = async {
+            let request = async {
                 match leader {
                     Leader::Here => self.order_here().await,
                     Leader::There(leader) => self.elsewhere.order(leader).await.map_err(Error::from),
                     Leader::Nobody => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(ids) = attempts.settle(answer).await? {
+
+            if let Some(ids) = attempts.settle(request).await? {
                 let author = author.cloned();
                 let check = move |view: &View| {
                     let machine = view.machine();
@@ -359,10 +383,10 @@ impl Leases {
         let mut deadlines: Vec<(Millis, LeaseId)> = Vec::with_capacity(self.counting.lessor.lock().len());
         loop {
             let after = deadlines.last().map(|(_, id)| *id);
-            let part = self.counting.lessor.lock().deadlines(after, LISTED_AT_ONCE);
-            let part = part.ok_or(Unavailable::LeaderChanged)?;
-            deadlines.extend_from_slice(&part);
-            if part.len() < LISTED_AT_ONCE {
+            let batch = self.counting.lessor.lock().deadlines(after, LISTED_AT_ONCE);
+            let batch = batch.ok_or(Unavailable::LeaderChanged)?;
+            deadlines.extend_from_slice(&batch);
+            if batch.len() < LISTED_AT_ONCE {
                 break;
             }
             bulk::turn().await;
@@ -383,7 +407,7 @@ enum Leader {
     Nobody,
 }
 
-/// Retries until a leader answers or the time is over.
+/// Retries until a leader responds or the deadline has passed.
 struct Attempts {
     leadership: watch::Receiver<Leadership>,
     counting: Arc<SharedLessor>,
@@ -394,32 +418,32 @@ struct Attempts {
 
 impl Attempts {
     fn leader(&mut self) -> Leader {
-        let now = *self.leadership.borrow_and_update();
-        self.asked = now.leader_term();
+        let state = *self.leadership.borrow_and_update();
+        self.asked = state.leader_term();
         match self.asked {
-            Some(_) if now.here => Leader::Here,
+            Some(_) if state.here => Leader::Here,
             Some(leader_term) => Leader::There(leader_term),
             None => Leader::Nobody,
         }
     }
 
-    /// Returns the answer, or `None` if another attempt is worthwhile. An attempt ends with its
-    /// leader's term, because a former leader whose disk hangs would never answer.
+    /// Returns the result, or `None` if another attempt is worthwhile. An attempt ends with its
+    /// leader's term, because a former leader whose disk hangs would never respond.
     async fn settle<T>(
         &mut self,
-        answer: impl Future<Output = Result<T, Error>>,
+        request: impl Future<Output = Result<T, Error>>,
     ) -> Result<Option<T>, Error> {
-        let is_replaced = |now: &Leadership| now.leader.is_some() && now.leader_term() != self.asked;
-        let answer = tokio::select! {
+        let is_replaced = |state: &Leadership| state.leader.is_some() && state.leader_term() != self.asked;
+        let result = tokio::select! {
             biased;
-            answer = answer => answer,
+            result = request => result,
             Ok(_) = self.leadership.wait_for(is_replaced) => return Ok(None),
         };
 
-        match answer {
+        match result {
             Err(Error::Unavailable(unavailable)) if unavailable != Unavailable::Stopped => {
                 if self.counting.now() >= self.until {
-                    tracing::debug!(?unavailable, "no leader answered about leases");
+                    tracing::debug!(?unavailable, "lease request timed out waiting for a leader");
                     return Err(Unavailable::TimedOut.into());
                 }
                 match tokio::time::timeout(PAUSE, self.leadership.changed()).await {
@@ -429,7 +453,7 @@ impl Attempts {
                     Ok(Ok(())) | Err(_) => Ok(None),
                 }
             }
-            answer => answer.map(Some),
+            result => result.map(Some),
         }
     }
 }

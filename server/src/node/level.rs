@@ -20,7 +20,7 @@ use super::{Error, ReadIndex, Writer};
 use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, View};
 
-/// The pause between two rounds of requests doubles from the first value to the second.
+/// The delay between two rounds of requests doubles from the first value to the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -65,21 +65,21 @@ impl Raiser {
     /// Runs on every member and works on the leader.
     pub async fn run(self) {
         let mut leadership = self.consensus.leadership();
-        while leadership.wait_for(|now| now.here).await.is_ok() {
-            let mut pause = FIRST_PAUSE;
+        while leadership.wait_for(|state| state.here).await.is_ok() {
+            let mut backoff = FIRST_PAUSE;
             let mut logged = BTreeSet::new();
             while leadership.borrow().here {
                 let reported = self.round().await;
                 for (member, level) in &reported {
                     // A member that is silent in the first rounds is probably starting.
-                    let is_due = level.is_some() || pause >= LAST_PAUSE;
+                    let is_due = level.is_some() || backoff >= LAST_PAUSE;
                     if is_due && logged.insert((member.id, *level)) {
                         self.log(member, *level);
                     }
                 }
 
-                tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(LAST_PAUSE);
+                tokio::time::sleep(backoff).await;
+                backoff = (2 * backoff).min(LAST_PAUSE);
             }
         }
     }
@@ -110,6 +110,7 @@ impl Raiser {
         let current = self.view.machine().level();
         let has_started = !member.name.is_empty();
         let member = MemberId(member.id);
+
         match known {
             Some(known) if known < current => tracing::warn!(
                 %member, known, required = current,
@@ -119,7 +120,7 @@ impl Raiser {
                 %member, "a member runs an earlier version; new behaviour waits until all members are upgraded"
             ),
             None if has_started && current < LATEST => tracing::info!(
-                %member, "a member does not respond; new behaviour waits until it is back or removed"
+                %member, "a member is unreachable; new features stay disabled until it returns or is removed"
             ),
             Some(_) | None => {}
         }
@@ -129,6 +130,7 @@ impl Raiser {
         if level <= self.view.machine().level() {
             return;
         }
+
         match self.writer.write_own(command(Operation::LevelRaise(LevelRaise { level, members }))).await {
             // The members have changed since they were asked.
             Ok(_) if self.view.machine().level() < level => {}
@@ -136,7 +138,7 @@ impl Raiser {
                 level = self.view.machine().level(),
                 "feature level of the cluster; members of earlier versions can no longer join it"
             ),
-            Err(error) => tracing::debug!(?error, "the feature level is not raised yet"),
+            Err(error) => tracing::debug!(?error, "cannot raise the feature level; retrying"),
         }
     }
 }
@@ -155,16 +157,17 @@ fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
     reported.iter().filter_map(|(_, level)| *level).min().filter(|_| has_quorum)
 }
 
-/// Returns the highest level that both a member and this one know, or `None` if it does not respond.
+/// Returns the highest level that both a member and this one know, or `None` if it does not
+/// respond.
 pub async fn known_by(peers: &Peers, member: u64) -> Option<u32> {
     if member == peers.own().0 {
         return Some(LATEST);
     }
 
     let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding)?);
-    let asked = client.known_level(peers.address(member, KnownLevelRequest {}));
-    match tokio::time::timeout(peers.answer_timeout(), asked).await.ok()? {
-        Ok(answer) => Some(answer.into_inner().level.min(LATEST)),
+    let call = client.known_level(peers.address(member, KnownLevelRequest {}));
+    match tokio::time::timeout(peers.answer_timeout(), call).await.ok()? {
+        Ok(response) => Some(response.into_inner().level.min(LATEST)),
         Err(status) => (status.code() == Code::Unimplemented).then_some(0),
     }
 }

@@ -1,5 +1,5 @@
 //! The list of members and its changes, which any member accepts. The leader checks and makes the
-//! changes, one at a time. Other members forward them to the leader, and answer once they have
+//! changes, one at a time. Other members forward them to the leader, and respond once they have
 //! applied the result. Also transfers leadership.
 
 mod clocks;
@@ -60,7 +60,7 @@ pub struct ChangeSettings {
     pub rules: Rules,
     /// The cluster's token.
     pub token: String,
-    /// A member that does not answer for this long counts as disconnected: one election timeout.
+    /// A member that does not respond for this long counts as disconnected: one election timeout.
     pub patience: Duration,
     /// Timeout of a change.
     pub timeout: Duration,
@@ -71,12 +71,12 @@ type ChangeResult = (u64, Vec<Member>);
 
 impl Members {
     pub fn new(
-        following: MembershipFollower,
+        membership: MembershipFollower,
         consensus: Consensus,
         clock: Arc<dyn Clock>,
-        terms: ChangeSettings,
+        settings: ChangeSettings,
     ) -> Members {
-        Members { following, consensus, clock, terms, turn: Arc::default() }
+        Members { following: membership, consensus, clock, terms: settings, turn: Arc::default() }
     }
 
     /// Returns a flag that is set while this member is a learner as etcd defines it. Learners
@@ -115,72 +115,80 @@ impl Members {
 
     /// Transfers leadership to a voter. Fails unless this member leads.
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), Error> {
-        let Members { following, consensus, .. } = self;
+        let Members { following: membership, consensus, .. } = self;
         let mut leadership = consensus.leadership();
         if !leadership.borrow().here {
             return Err(Error::NotLeader);
         }
-        if to == following.own.0 {
+        if to == membership.own.0 {
             return Ok(());
         }
         if !consensus.roster().voters().any(|voter| voter == to) {
             return Err(Error::BadTransferee);
         }
-        let moved = async {
+
+        let transfer = async {
             self.wait_until_close(to).await?;
-            let elected = |now: &Leadership| now.leader.is_some() && !now.here;
+            let has_new_leader = |state: &Leadership| state.leader.is_some() && !state.here;
             loop {
                 consensus.transfer(to).await?;
                 // The request can be lost, or arrive before the last entries are on the other
                 // member's disk. No one can write until a leader is elected, so the request is
                 // repeated. A member that has already started its election ignores it.
-                let elected = leadership.wait_for(elected);
-                if let Ok(now) = tokio::time::timeout(self.terms.patience / 2, elected).await {
-                    let now = *now.map_err(|_| Unavailable::Stopped)?;
-                    return if now.leader == Some(to) { Ok(()) } else { Err(Error::TransferFailed) };
+                let elected = leadership.wait_for(has_new_leader);
+                if let Ok(state) = tokio::time::timeout(self.terms.patience / 2, elected).await {
+                    let state = *state.map_err(|_| Unavailable::Stopped)?;
+                    return if state.leader == Some(to) { Ok(()) } else { Err(Error::TransferFailed) };
                 }
             }
         };
-        tokio::time::timeout(self.terms.timeout, moved).await.unwrap_or(Err(Error::TransferFailed))
+
+        tokio::time::timeout(self.terms.timeout, transfer).await.unwrap_or(Err(Error::TransferFailed))
     }
 
     /// Transfers leadership, if this member has it, before it stops. Chooses the first voter found
     /// that is connected and nearly up to date. Without a transfer there would be no leader for an
     /// election timeout.
     pub async fn hand_over_leadership(&self) {
-        let handed = async {
+        let transfer = async {
             let Some(to) = self.transfer_target().await else { return Ok(()) };
             self.transfer_leadership(to).await?;
-            tracing::info!(to = %MemberId(to), "handed the lead over");
+            tracing::info!(to = %MemberId(to), "transferred leadership");
             Ok::<(), Error>(())
         };
-        if !matches!(tokio::time::timeout(FAREWELL, handed).await, Ok(Ok(()))) {
-            tracing::warn!("could not hand the lead over in {} s; the others will elect", FAREWELL.as_secs());
+
+        if !matches!(tokio::time::timeout(FAREWELL, transfer).await, Ok(Ok(()))) {
+            tracing::warn!(
+                "cannot transfer leadership within {} s; the other members will hold an election",
+                FAREWELL.as_secs()
+            );
         }
     }
 
-    /// Returns a voter that has answered since this call and is nearly up to date. Older answers do
-    /// not count, because a member that has just stopped still appears connected. Returns `None` if
-    /// this member does not lead or there is no other voter.
+    /// Returns a voter that has responded since this call and is nearly up to date. Older responses
+    /// do not count, because a member that has just stopped still appears connected. Returns `None`
+    /// if this member does not lead or there is no other voter.
     async fn transfer_target(&self) -> Option<u64> {
-        let Members { following, consensus, clock, .. } = self;
-        let arrived_ms = clock.now_ms();
+        let Members { following: membership, consensus, clock, .. } = self;
+        let started_ms = clock.now_ms();
         loop {
             let mut followers = consensus.followers()?;
             let roster = consensus.roster();
-            let others: Vec<u64> = roster.voters().filter(|voter| *voter != following.own.0).collect();
+            let others: Vec<u64> = roster.voters().filter(|voter| *voter != membership.own.0).collect();
             if others.is_empty() {
                 return None;
             }
+
             followers.retain(|id, _| others.contains(id));
-            let last = consensus.progress().last;
-            let waited = Duration::from_millis(clock.now_ms() - arrived_ms);
-            let close = |follower: &Follower| {
-                is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last
+            let last_index = consensus.progress().last;
+            let waited = Duration::from_millis(clock.now_ms() - started_ms);
+            let is_caught_up = |follower: &Follower| {
+                is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last_index
             };
-            if let Some((id, _)) = followers.iter().find(|(_, follower)| close(follower)) {
+            if let Some((id, _)) = followers.iter().find(|(_, follower)| is_caught_up(follower)) {
                 return Some(*id);
             }
+
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -189,44 +197,48 @@ impl Members {
     /// leads.
     pub async fn promote_wanted(self) {
         let mut leadership = self.consensus.leadership();
-        while leadership.wait_for(|now| now.here).await.is_ok() {
+        while leadership.wait_for(|state| state.here).await.is_ok() {
             tokio::time::sleep(PROMOTION_LOOK).await;
-            let _turn = self.turn.lock().await;
-            let Some(situation) = self.situation(self.terms.patience / 2) else { continue };
-            let Some(id) = situation.ready_to_vote(PROMOTION_LAG) else { continue };
+
+            let _guard = self.turn.lock().await;
+            let Some(status) = self.situation(self.terms.patience / 2) else { continue };
+            let Some(id) = status.ready_to_vote(PROMOTION_LAG) else { continue };
             let roster = self.consensus.roster();
             if !self.supports_level(id).await {
                 continue;
             }
+
             match self.consensus.change(&roster, crate::raft::Change::Promote { id }).await {
                 Ok(_) => {
-                    tracing::info!(member = %MemberId(id), "a new member has caught up, and votes from now on")
+                    tracing::info!(member = %MemberId(id), "promoted a new member to voter after it caught up")
                 }
                 Err(error) => {
-                    tracing::debug!(?error, member = %MemberId(id), "a new member does not vote yet")
+                    tracing::debug!(?error, member = %MemberId(id), "cannot promote a new member to voter; retrying")
                 }
             }
         }
     }
 
     /// Returns whether a member confirms the cluster's feature level. An earlier version stores
-    /// entries before it fails to apply them, so it can seem ready for a vote that it will never use.
+    /// entries before it fails to apply them, so it can seem ready for a vote that it will never
+    /// use.
     async fn supports_level(&self, member: u64) -> bool {
-        let known = level::known_by(&self.following.peers, member).await;
-        known.is_some_and(|known| known >= self.following.view.machine().level())
+        let supported = level::known_by(&self.following.peers, member).await;
+        supported.is_some_and(|supported| supported >= self.following.view.machine().level())
     }
 
     /// Runs the task that regularly asks the other members whether this one has been removed, while
     /// it has no vote.
     pub async fn watch_for_removal(self) {
-        let Members { following: MembershipFollower { own, peers, .. }, consensus, .. } = &self;
+        let Members { following: MembershipFollower { own: local_id, peers, .. }, consensus, .. } = &self;
         loop {
             tokio::time::sleep(STANDING_LOOK).await;
-            if consensus.roster().voters().any(|voter| voter == own.0) {
+            if consensus.roster().voters().any(|voter| voter == local_id.0) {
                 continue;
             }
+
             for other in self.list() {
-                if other.id != own.0 && service::says_removed(peers, other.id, *own).await {
+                if other.id != local_id.0 && service::says_removed(peers, other.id, *local_id).await {
                     peers.leave();
                 }
             }
@@ -236,45 +248,49 @@ impl Members {
     /// Waits until this member is known to be removed from the cluster and has handed over its
     /// leadership, if it had it.
     pub async fn removed(&self) {
-        if self.following.peers.removal().wait_for(|left| *left).await.is_err() {
+        if self.following.peers.removal().wait_for(|removed| *removed).await.is_err() {
             std::future::pending::<()>().await;
         }
+
         let mut leadership = self.consensus.leadership();
         // The member stops even if the transfer takes too long.
-        let _ = tokio::time::timeout(FAREWELL, leadership.wait_for(|now| !now.here)).await;
+        let _ = tokio::time::timeout(FAREWELL, leadership.wait_for(|state| !state.here)).await;
     }
 
     async fn change(&self, operation: Operation) -> Result<Vec<Member>, Error> {
-        let own_end = matches!(operation, Operation::Remove(id) if id == self.following.own.0);
+        let removes_self = matches!(operation, Operation::Remove(id) if id == self.following.own.0);
         let change = MembershipChange { operation: Some(operation), repeated_wish: false };
-        let made = async {
+
+        let applied = async {
             let (index, members) = self.make_anywhere(change).await?;
             // A removed member does not receive the log after its removal.
-            while !own_end && self.consensus.progress().applied < index {
+            while !removes_self && self.consensus.progress().applied < index {
                 tokio::time::sleep(LOOK).await;
             }
             Ok(members)
         };
-        tokio::time::timeout(self.terms.timeout, made).await.unwrap_or(Err(Unavailable::TimedOut.into()))
+
+        tokio::time::timeout(self.terms.timeout, applied).await.unwrap_or(Err(Unavailable::TimedOut.into()))
     }
 
     /// Makes the change here or forwards it to the leader, until its outcome is known.
     async fn make_anywhere(&self, mut change: MembershipChange) -> Result<ChangeResult, Error> {
         let mut leadership = self.consensus.leadership();
         loop {
-            let now = *leadership.borrow_and_update();
-            let tried = match now.leader {
-                _ if now.here => self.make(&change).await,
+            let state = *leadership.borrow_and_update();
+            let result = match state.leader {
+                _ if state.here => self.make(&change).await,
                 Some(leader) if leader != self.following.own.0 => {
                     self.forward(leader, change.clone(), &mut leadership).await
                 }
                 _ => Err(Unavailable::NoLeader.into()),
             };
-            match tried {
+            match result {
                 Err(Error::Unavailable(Unavailable::NoLeader)) => {}
                 Err(Error::Unavailable(Unavailable::LeaderChanged)) => change.repeated_wish = true,
-                decided => return decided,
+                outcome => return outcome,
             }
+
             // Wait before the next attempt, but only until the leadership changes.
             if let Ok(Err(_)) = tokio::time::timeout(self.terms.patience / 4, leadership.changed()).await {
                 return Err(Unavailable::Stopped.into());
@@ -291,16 +307,18 @@ impl Members {
         let peers = &self.following.peers;
         let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
         let mut client = ReconfigurationClient::new(channel);
-        let answer = tokio::select! {
+
+        let response = tokio::select! {
             biased;
-            answer = client.change(peers.address(leader, change)) => answer,
+            response = client.change(peers.address(leader, change)) => response,
             _ = leadership.changed() => return Err(Unavailable::LeaderChanged.into()),
         };
-        match answer {
+
+        match response {
             Ok(outcome) => service::made(outcome.into_inner()),
             Err(status) => {
                 peers.note_refusal(&status);
-                tracing::debug!(%status, "a change of the membership could not be passed on; trying again");
+                tracing::debug!(%status, "cannot forward a membership change to the leader; retrying");
                 Err(Unavailable::LeaderChanged.into())
             }
         }
@@ -309,40 +327,48 @@ impl Members {
     /// Checks a change and makes it, as the leader.
     async fn make(&self, change: &MembershipChange) -> Result<ChangeResult, Error> {
         let Some(operation) = &change.operation else { return Err(Refused::NotFound.into()) };
-        let Members { consensus, clock, terms: ChangeSettings { rules, patience, .. }, .. } = self;
-        let _turn = self.turn.lock().await;
-        let arrived_ms = clock.now_ms();
+        let Members {
+            consensus, clock, terms: ChangeSettings { rules, patience: election_timeout, .. }, ..
+        } = self;
+        let _guard = self.turn.lock().await;
+        let started_ms = clock.now_ms();
+
         loop {
             let roster = consensus.roster();
-            // Only answers since the request count. A member that has just died must not count
+            // Only responses since the request count. A member that has just died must not count
             // towards a quorum.
-            let waited = Duration::from_millis(clock.now_ms() - arrived_ms);
-            let situation = self.situation(waited).ok_or(Unavailable::NoLeader)?;
-            let patient = waited < *patience;
-            let (last, step) = match situation.step(*rules, operation, change.repeated_wish) {
-                _ if patient && !situation.is_settled() => (false, None),
-                Ok(Step::Last(step)) => (true, Some(step)),
-                Ok(Step::First(step)) => (false, Some(step)),
+            let waited = Duration::from_millis(clock.now_ms() - started_ms);
+            let status = self.situation(waited).ok_or(Unavailable::NoLeader)?;
+            let may_wait = waited < *election_timeout;
+            if may_wait && !status.is_settled() {
+                tokio::time::sleep(LOOK).await;
+                continue;
+            }
+
+            let (step, is_last) = match status.step(*rules, operation, change.repeated_wish) {
+                Ok(Step::Last(step)) => (step, true),
+                Ok(Step::First(step)) => (step, false),
                 Ok(Step::Done) => return Ok((roster.index(), self.list_at(roster.index()).await)),
-                Err(Refused::Unhealthy) if patient => (false, None),
+                Err(Refused::Unhealthy) if may_wait => {
+                    tokio::time::sleep(LOOK).await;
+                    continue;
+                }
                 Err(refused) => return Err(refused.into()),
             };
-            if let Some(crate::raft::Change::Promote { id }) = step
+            if let crate::raft::Change::Promote { id } = step
                 && !self.supports_level(id).await
             {
                 return Err(Refused::LearnerNotReady.into());
             }
-            match step.map(|step| consensus.change(&roster, step)) {
-                Some(making) => match making.await {
-                    Ok(index) if last => return Ok((index, self.list_at(index).await)),
-                    Ok(_) | Err(ChangeError::Again) => {}
-                    Err(ChangeError::Unavailable(unavailable)) => return Err(unavailable.into()),
-                    Err(ChangeError::Impossible(why)) => {
-                        tracing::warn!(why, "a change of the membership is impossible");
-                        return Err(Refused::NotEnoughStarted.into());
-                    }
-                },
-                None => tokio::time::sleep(LOOK).await,
+
+            match consensus.change(&roster, step).await {
+                Ok(index) if is_last => return Ok((index, self.list_at(index).await)),
+                Ok(_) | Err(ChangeError::Again) => {}
+                Err(ChangeError::Unavailable(unavailable)) => return Err(unavailable.into()),
+                Err(ChangeError::Impossible(reason)) => {
+                    tracing::warn!(why = reason, "Raft rejected the membership change");
+                    return Err(Refused::NotEnoughStarted.into());
+                }
             }
         }
     }
@@ -356,16 +382,17 @@ impl Members {
     }
 
     /// Returns the state of the membership as the leader knows it, or `None` if this member does
-    /// not lead. Members that have answered within `fresh` count as connected.
-    fn situation(&self, fresh: Duration) -> Option<ClusterStatus> {
-        let Members { following: MembershipFollower { own, view, .. }, consensus, .. } = self;
+    /// not lead. Members that have responded within `max_silence` count as connected.
+    fn situation(&self, max_silence: Duration) -> Option<ClusterStatus> {
+        let Members { following: MembershipFollower { own: local_id, view, .. }, consensus, .. } = self;
         let followers = consensus.followers()?;
         let roster = consensus.roster();
         let decided_at = roster.index();
-        let last = consensus.progress().last;
+        let last_index = consensus.progress().last;
         let machine = view.machine();
-        let standing = |(id, participant): (u64, crate::raft::Participant)| {
-            let own = id == own.0;
+
+        let member_status = |(id, participant): (u64, crate::raft::Participant)| {
+            let is_local = id == local_id.0;
             let follower = followers.get(&id).copied().unwrap_or_default();
             MemberStatus {
                 id,
@@ -373,26 +400,33 @@ impl Members {
                 peer_urls: participant.peer_urls,
                 votes: participant.votes,
                 started: machine.members().get(id).is_some_and(|member| !member.name.is_empty()),
-                connected: own || is_connected(&follower, fresh),
-                own,
-                matched: if own { last } else { follower.matched },
+                connected: is_local || is_connected(&follower, max_silence),
+                own: is_local,
+                matched: if is_local { last_index } else { follower.matched },
             }
         };
-        let members = roster.participants.into_iter().map(standing).collect();
-        Some(ClusterStatus { members, removed: machine.members().removed().collect(), decided_at, last })
+
+        let members = roster.participants.into_iter().map(member_status).collect();
+        Some(ClusterStatus {
+            members,
+            removed: machine.members().removed().collect(),
+            decided_at,
+            last: last_index,
+        })
     }
 
     async fn wait_until_close(&self, to: u64) -> Result<(), Error> {
         let Members { consensus, clock, .. } = self;
-        let arrived_ms = clock.now_ms();
+        let started_ms = clock.now_ms();
         loop {
             let followers = consensus.followers().ok_or(Error::NotLeader)?;
             let follower = followers.get(&to).ok_or(Error::BadTransferee)?;
-            let last = consensus.progress().last;
-            let waited = Duration::from_millis(clock.now_ms() - arrived_ms);
-            if is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last {
+            let last_index = consensus.progress().last;
+            let waited = Duration::from_millis(clock.now_ms() - started_ms);
+            if is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last_index {
                 return Ok(());
             }
+
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -401,14 +435,14 @@ impl Members {
     /// unused.
     fn unused_id(&self, peer_urls: &[String]) -> u64 {
         let machine = self.following.view.machine();
-        let known = |id: &u64| machine.members().get(*id).is_some() || machine.members().is_removed(*id);
+        let is_used = |id: &u64| machine.members().get(*id).is_some() || machine.members().is_removed(*id);
         let mut ids = (self.clock.unix_seconds()..).map(|second| MemberId::at_addition(peer_urls, second).0);
-        ids.find(|id| !known(id)).expect("members are few, seconds are many")
+        ids.find(|id| !is_used(id)).expect("the ID sequence is unbounded")
     }
 }
 
-fn is_connected(follower: &Follower, fresh: Duration) -> bool {
-    follower.heard.is_some_and(|ago| ago < fresh)
+fn is_connected(follower: &Follower, max_silence: Duration) -> bool {
+    follower.heard.is_some_and(|ago| ago < max_silence)
 }
 
 /// Checks peer URLs from a client. Returns them sorted and without duplicates.
@@ -418,6 +452,7 @@ fn checked(peer_urls: &[String]) -> Result<Vec<String>, Refused> {
         .map(|url| Url::peer(url).map(|url| url.to_string()))
         .collect::<Result<Vec<_>, _>>()
         .map_err(|_| Refused::BadPeerUrls)?;
+
     urls.sort();
     urls.dedup();
     if urls.is_empty() { Err(Refused::BadPeerUrls) } else { Ok(urls) }
@@ -433,17 +468,18 @@ pub struct MembershipFollower {
 }
 
 impl MembershipFollower {
-    pub fn new(own: MemberId, view: Arc<View>, peers: Peers) -> MembershipFollower {
-        let following = MembershipFollower { own, view, peers, is_learner: Arc::default() };
-        following.follow();
-        following
+    pub fn new(local_id: MemberId, view: Arc<View>, peers: Peers) -> MembershipFollower {
+        let membership = MembershipFollower { own: local_id, view, peers, is_learner: Arc::default() };
+        membership.follow();
+        membership
     }
 
     /// Applies the current members. Call it after every change of them.
     pub fn follow(&self) {
         let members = self.view.machine().members().clone();
-        let is_learner = members.get(self.own.0).is_some_and(|own| own.is_learner);
+        let is_learner = members.get(self.own.0).is_some_and(|member| member.is_learner);
         self.is_learner.store(is_learner, Ordering::Relaxed);
+
         for member in members.iter() {
             self.peers.set_addresses(member.id, &member.peer_urls);
         }

@@ -72,17 +72,18 @@ impl Primitives for LocalStore {
     type Changes = LocalWatch;
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
-        self.transact(request, true).await
+        self.transact(request, false).await
     }
 
     async fn txn_deferrable(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
-        self.transact(request, false).await
+        self.transact(request, true).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         check::range(&request).map_err(|refusal| self.refused(&refusal))?;
-        let answer = self.node.reader.range(None, &request).await;
-        let (mut response, revision) = answer.map_err(|error| self.read_failure(error))?;
+        let result = self.node.reader.range(None, &request).await;
+        let (mut response, revision) = result.map_err(|error| self.read_failure(error))?;
+
         offload::charge(response.kvs.len().max(1)).await;
         response.header = header(revision);
         Ok(response)
@@ -91,15 +92,17 @@ impl Primitives for LocalStore {
     async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<LocalWatch, Failure> {
         if from <= 0 {
             return Err(Failure::Invalid(format!(
-                "a watch begins at a revision greater than zero, not at {from}"
+                "the start revision of a watch must be positive, got {from}"
             )));
         }
         if self.node.leadership.borrow().long_lost {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
+
         let stream = self.node.watches.open(None);
         let spec = WatchSpec::new(Interval::new(&key, &range_end), Revision(from));
         stream.create(&spec).map_err(|error| Failure::Invalid(error.to_string()))?;
+
         Ok(LocalWatch {
             stream,
             told: VecDeque::new(),
@@ -111,8 +114,9 @@ impl Primitives for LocalStore {
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
         if lease == 0 {
-            return Err(Failure::Invalid("a lease cannot have the id 0".into()));
+            return Err(Failure::Invalid("lease ID must not be 0".into()));
         }
+
         let owner = self.caller.as_ref().filter(|caller| caller.owns_leases);
         let granted = self.node.leases.grant(owner.map(|caller| caller.author.clone()), lease, ttl_s).await;
         let (_, ttl_s, _) = granted.map_err(|error| self.write_failure(error))?;
@@ -124,12 +128,13 @@ impl Primitives for LocalStore {
     }
 
     async fn keep_alive_all(&self, leases: &[i64]) -> Result<Vec<Option<i64>>, Failure> {
-        let Renewed { mut known, slow } = self.renew(leases).await?;
-        if !slow.is_empty() {
-            let ttls = self.renew_patiently(&slow).await?;
-            known.extend(slow.into_iter().zip(ttls));
+        let Renewed { known: mut completed, slow: delayed } = self.renew(leases).await?;
+        if !delayed.is_empty() {
+            let ttls = self.renew_patiently(&delayed).await?;
+            completed.extend(delayed.into_iter().zip(ttls));
         }
-        let ttls: HashMap<LeaseId, i64> = known.into_iter().collect();
+
+        let ttls: HashMap<LeaseId, i64> = completed.into_iter().collect();
         let ttl = |lease: &i64| ttls.get(&LeaseId(*lease)).copied().filter(|ttl_s| *ttl_s > 0);
         Ok(leases.iter().map(ttl).collect())
     }
@@ -143,14 +148,14 @@ impl Primitives for LocalStore {
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        let left = self.lease(lease, false).await?;
-        Ok(left.map(|left| TimeLeft { remaining_s: left.remaining_s, granted_s: left.granted_s }))
+        let ttl = self.lease(lease, false).await?;
+        Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
 }
 
 /// Operations that [`Primitives`] does not have.
 impl LocalStore {
-    /// Returns the store for what the cluster does by itself.
+    /// Returns a store that acts as the cluster itself, without permission checks.
     pub(super) fn new(node: Arc<Handles>) -> LocalStore {
         LocalStore { node, caller: None, has_caught_up: false }
     }
@@ -175,13 +180,13 @@ impl LocalStore {
         if !self.node.permits.is_enabled() {
             return Ok(Cow::Borrowed(self));
         }
+
         self.node.permits.claims(author, &claims).await?;
         let caller = Some(Arc::new(OnBehalf { author: author.clone(), claims, owns_leases }));
         Ok(Cow::Owned(LocalStore { caller, ..self.of_cluster() }))
     }
 
-    /// Returns the store for what the cluster does by itself, also after the caller has lost its
-    /// permissions.
+    /// Returns a store that acts as the cluster itself, whatever the caller's permissions are.
     pub fn of_cluster(&self) -> LocalStore {
         LocalStore::new(self.node.clone())
     }
@@ -218,7 +223,7 @@ impl LocalStore {
         self.node.view.machine().revision()
     }
 
-    /// Returns whether all members know remote instances, and keep what a registration says of them.
+    /// Returns whether all members support remote instances.
     pub fn has_remote_instances(&self) -> bool {
         self.node.view.machine().level() >= level::REMOTE_INSTANCES
     }
@@ -226,8 +231,8 @@ impl LocalStore {
     /// Returns a lease with its remaining time and, if requested, its keys. Returns `None` if it
     /// does not exist.
     pub async fn lease(&self, lease: i64, with_keys: bool) -> Result<Option<TimeToLive>, Failure> {
-        let answer = self.node.leases.time_to_live(None, LeaseId(lease), with_keys).await;
-        let (found, _) = answer.map_err(|error| self.read_failure(error))?;
+        let result = self.node.leases.time_to_live(None, LeaseId(lease), with_keys).await;
+        let (found, _) = result.map_err(|error| self.read_failure(error))?;
         offload::charge(1 + found.as_ref().map_or(0, |lease| lease.keys.len())).await;
         Ok(found)
     }
@@ -244,8 +249,9 @@ impl LocalStore {
         self.node.leases.renew_patiently(leases).await.map_err(|error| self.read_failure(error))
     }
 
-    async fn transact(&self, request: TxnRequest, hurried: bool) -> Result<TxnResponse, Failure> {
+    async fn transact(&self, request: TxnRequest, deferrable: bool) -> Result<TxnResponse, Failure> {
         check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refused(&refusal))?;
+
         let (mut response, revision) = if txn::is_read_only(&request) {
             let read = self.node.reader.txn(None, None, &request).await;
             read.map(|read| (read.response, read.revision)).map_err(|error| self.read_failure(error))?
@@ -256,12 +262,14 @@ impl LocalStore {
             };
             let operation = Some(Operation::Txn(request));
             let command = Command { author, claims, operation, ..Command::default() };
-            let written = if hurried {
-                self.node.writer.write(command).await
-            } else {
+
+            let written = if deferrable {
                 self.node.writer.write_deferrable(command).await
+            } else {
+                self.node.writer.write(command).await
             };
             let written = written.map_err(|error| self.write_failure(error))?;
+
             let written =
                 self.node.reader.complete(None, written).await.map_err(|error| self.write_failure(error))?;
             match written.response {
@@ -269,6 +277,7 @@ impl LocalStore {
                 other => return Err(mismatched(&other)),
             }
         };
+
         offload::charge(offload::keys_in(&response)).await;
         response.header = header(revision);
         Ok(response)
@@ -285,7 +294,7 @@ impl LocalStore {
         })
     }
 
-    /// Converts the error of a write. Without an answer its outcome is unknown, unless it was
+    /// Converts the error of a write. Without a response its outcome is unknown, unless it was
     /// certainly not proposed.
     fn write_failure(&self, error: Error) -> Failure {
         match error {
@@ -306,7 +315,7 @@ impl LocalStore {
             Error::Budget(_) => Failure::Unavailable(Cause::Overloaded.into()),
             Error::Fatal(_) => Failure::Unavailable(Cause::Stopping.into()),
             Error::NotLeader | Error::BadTransferee | Error::TransferFailed | Error::Membership(_) => {
-                Failure::Invalid(format!("the cluster answered another question: {error:?}"))
+                Failure::Invalid(format!("unexpected error type: {error:?}"))
             }
         }
     }
@@ -320,16 +329,15 @@ impl LocalStore {
             Refusal::LeaseNotFound => Failure::LeaseUnknown,
             Refusal::LeaseExists => Failure::LeaseExists,
             Refusal::NoSpace => Failure::Exhausted(
-                "the store's quota is used up; delete keys, compact, disarm the alarm".into(),
+                "the storage quota is exceeded; delete keys, compact, then disarm the alarm".into(),
             ),
-            Refusal::Corrupt => {
-                Failure::Forbidden("the cluster found its members to differ (alarm CORRUPT)".into())
-            }
+            Refusal::Corrupt => Failure::Forbidden("the data of the members differs (alarm CORRUPT)".into()),
             Refusal::Auth(refusal) => Failure::Denied(format!("etcdserver: {}", refusal.text())),
             Refusal::UnknownCommand => Failure::Forbidden(
-                "a member does not know the command; upgrade it to the version of the others".into(),
+                "a member does not support this command; upgrade it to the version of the other members"
+                    .into(),
             ),
-            other => Failure::Invalid(format!("the store refuses it: {other:?}")),
+            other => Failure::Invalid(format!("the store rejected the request: {other:?}")),
         }
     }
 }
@@ -361,9 +369,10 @@ impl Changes for LocalWatch {
             if let Some(change) = self.told.pop_front() {
                 return Ok(change);
             }
-            if let Some(ended) = &self.ended {
-                return Err(ended.clone());
+            if let Some(failure) = &self.ended {
+                return Err(failure.clone());
             }
+
             let next = tokio::select! {
                 biased;
                 next = self.stream.next() => next,
@@ -372,6 +381,7 @@ impl Changes for LocalWatch {
                     continue;
                 }
             };
+
             match next {
                 Ok(Next::Events(delivery)) => self.take(&delivery),
                 Ok(Next::Canceled { compact_revision, .. }) => {
@@ -412,7 +422,7 @@ impl LocalWatch {
 /// Waits until there has been no leader for a long time. From then on, this member's state may be
 /// long outdated.
 async fn long_lost(leadership: &mut watch::Receiver<Leadership>) {
-    if leadership.wait_for(|now| now.long_lost).await.is_err() {
+    if leadership.wait_for(|state| state.long_lost).await.is_err() {
         // The member is stopping, which ends its watches anyway.
         std::future::pending().await
     }
@@ -429,8 +439,5 @@ fn header(revision: Revision) -> Option<ResponseHeader> {
 
 /// Reached only through a bug: the response does not match the request type.
 fn mismatched(outcome: &Response) -> Failure {
-    Failure::Unknown(Outage::new(
-        Cause::NoQuorum,
-        format!("the cluster answered another question: {outcome:?}"),
-    ))
+    Failure::Unknown(Outage::new(Cause::NoQuorum, format!("unexpected response type: {outcome:?}")))
 }

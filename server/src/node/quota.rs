@@ -39,8 +39,8 @@ pub struct DatabaseSize {
 impl DatabaseSize {
     pub fn of(machine: &Machine) -> DatabaseSize {
         let index = machine.index();
-        let told = |bytes| EMPTY_DATABASE_BYTES + bytes;
-        DatabaseSize { total: told(index.record_bytes()), in_use: told(index.live_bytes()) }
+        let with_overhead = |bytes| EMPTY_DATABASE_BYTES + bytes;
+        DatabaseSize { total: with_overhead(index.record_bytes()), in_use: with_overhead(index.live_bytes()) }
     }
 }
 
@@ -74,30 +74,33 @@ impl Quota {
             let corrupt = self.view.machine().alarms().is_raised(AlarmType::Corrupt);
             return Err(if corrupt { Refusal::Corrupt } else { Refusal::NoSpace }.into());
         }
+
         let Some(bytes_max) = self.bytes_max else { return Ok(()) };
         if self.view.quota_bytes() + bytes as u64 + PUT_OVERHEAD <= bytes_max {
             return Ok(());
         }
+
         if !self.is_raised() {
             tracing::warn!(
                 quota_bytes = bytes_max,
                 "out of space: raising the NOSPACE alarm; delete keys and compact"
             );
-            // Boxed, because every put has room for this future otherwise.
+            // Boxed, to keep the future of every put small.
             Box::pin(self.writer.write_own(self.alarm(AlarmAction::Activate))).await?;
         }
         Err(Refusal::NoSpace.into())
     }
 
-    /// Runs the task that clears this member's alarm once there is room again.
+    /// Runs the task that clears this member's alarm once space is available.
     pub async fn watch_over(self) {
         let Some(bytes_max) = self.bytes_max else { return };
+
         loop {
             tokio::time::sleep(LOOK).await;
             if self.is_raised() && self.view.quota_bytes() < bytes_max / 10 * LOW_WATER_TENTHS {
                 match self.writer.write_own(self.alarm(AlarmAction::Deactivate)).await {
-                    Ok(_) => tracing::info!("there is room again: NOSPACE is cleared"),
-                    Err(error) => tracing::warn!(?error, "could not clear NOSPACE; trying again"),
+                    Ok(_) => tracing::info!("space is available again; cleared the NOSPACE alarm"),
+                    Err(error) => tracing::warn!(?error, "cannot clear the NOSPACE alarm; retrying"),
                 }
             }
         }

@@ -1,8 +1,8 @@
 //! Proof of leadership for linearizable reads and lease renewals, wherever the leader is. One round
 //! runs at a time. Callers that arrive meanwhile share the next one, which starts after all of them
 //! have arrived (Raft dissertation, section 6.4). The leader's rounds also serve the other members,
-//! so more members do not cause more rounds. The only voter of a cluster needs one round, and no more
-//! until there is another voter.
+//! so more members do not cause more rounds. The only voter of a cluster needs one round, and no
+//! more until there is another voter.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,27 +47,36 @@ type Reader = oneshot::Sender<Result<(), Unavailable>>;
 
 /// Readers that joined the same round, and their common deadline for retries.
 struct Party {
-    /// Deadline in milliseconds of the clock.
     until: u64,
     readers: Vec<Reader>,
 }
 
 impl ReadIndex {
-    /// Creates the handle. `patience` is one election timeout.
+    /// Creates the handle. `round_timeout` is one election timeout.
     pub fn new(
         consensus: Consensus,
-        elsewhere: ReadIndexes,
+        remote: ReadIndexes,
         clock: Arc<dyn Clock>,
         timeout: Duration,
-        patience: Duration,
+        round_timeout: Duration,
     ) -> ReadIndex {
         let rounds =
-            Rounds { readers: Vec::new(), members: Vec::new(), under_way: false, elsewhere: Some(elsewhere) };
+            Rounds { readers: Vec::new(), members: Vec::new(), under_way: false, elsewhere: Some(remote) };
         let leadership = consensus.leadership();
         let applied = consensus.applied();
         let rounds = Arc::new(Mutex::new(rounds));
-        let proven_alone = Arc::default();
-        ReadIndex { consensus, clock, leadership, applied, timeout, patience, rounds, proven_alone }
+        let confirmed_sole_period = Arc::default();
+
+        ReadIndex {
+            consensus,
+            clock,
+            leadership,
+            applied,
+            timeout,
+            patience: round_timeout,
+            rounds,
+            proven_alone: confirmed_sole_period,
+        }
     }
 
     /// Waits for a proof of leadership that starts after this call, and until all entries committed
@@ -76,18 +85,19 @@ impl ReadIndex {
         if self.is_proven_alone() {
             return Ok(());
         }
-        let (tell, told) = oneshot::channel();
-        self.join(|rounds| rounds.readers.push(tell));
-        told.await.unwrap_or(Err(Unavailable::Stopped))
+
+        let (sender, receiver) = oneshot::channel();
+        self.join(|rounds| rounds.readers.push(sender));
+        receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     /// Proves for another member that this one leads, with a proof that starts after this call.
     /// Returns the index that the other member must have applied. Fails at once if this member does
     /// not lead.
     pub async fn index_here(&self) -> Result<u64, Unavailable> {
-        let (tell, told) = oneshot::channel();
-        self.join(|rounds| rounds.members.push(tell));
-        told.await.unwrap_or(Err(Unavailable::Stopped))
+        let (sender, receiver) = oneshot::channel();
+        self.join(|rounds| rounds.members.push(sender));
+        receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     /// Proves that this member itself leads, with a proof that starts after this call, and waits
@@ -96,7 +106,8 @@ impl ReadIndex {
         self.wait_applied(self.prove_here().await?).await
     }
 
-    /// Does the same without waiting for apply. Returns the index that a read would have to wait for.
+    /// Does the same without waiting for apply. Returns the index that a read would have to wait
+    /// for.
     pub async fn prove_here(&self) -> Result<u64, Unavailable> {
         if self.is_proven_alone() && self.leadership.borrow().here {
             return Ok(0);
@@ -104,7 +115,7 @@ impl ReadIndex {
         self.index_here().await
     }
 
-    /// Returns the index of the last entry whose effects this member has followed.
+    /// Returns the index of the last entry whose effects this member has applied.
     pub fn applied(&self) -> u64 {
         *self.applied.borrow()
     }
@@ -112,7 +123,9 @@ impl ReadIndex {
     /// Waits until this member has applied the log up to `index`.
     pub async fn wait_applied(&self, index: u64) -> Result<(), Unavailable> {
         let mut applied = self.applied.clone();
-        let reached = tokio::time::timeout(self.timeout, applied.wait_for(|at| *at >= index)).await;
+        let reached =
+            tokio::time::timeout(self.timeout, applied.wait_for(|applied_index| *applied_index >= index))
+                .await;
         match reached {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Unavailable::Stopped),
@@ -127,119 +140,129 @@ impl ReadIndex {
     }
 
     fn join(&self, add: impl FnOnce(&mut Rounds)) {
-        let first = {
+        let was_idle = {
             let mut rounds = self.rounds.lock();
             add(&mut rounds);
             !std::mem::replace(&mut rounds.under_way, true)
         };
-        if first {
+
+        if was_idle {
             tokio::spawn(self.clone().run());
         }
     }
 
     async fn run(mut self) {
-        let mut parties = VecDeque::new();
-        let Some(mut elsewhere) = self.rounds.lock().elsewhere.take() else { return };
+        let mut batches = VecDeque::new();
+        let Some(mut remote) = self.rounds.lock().elsewhere.take() else { return };
+
         loop {
             let (readers, members) = {
                 let mut rounds = self.rounds.lock();
                 rounds.under_way =
-                    !(parties.is_empty() && rounds.readers.is_empty() && rounds.members.is_empty());
+                    !(batches.is_empty() && rounds.readers.is_empty() && rounds.members.is_empty());
                 if !rounds.under_way {
-                    rounds.elsewhere = Some(elsewhere);
+                    rounds.elsewhere = Some(remote);
                     return;
                 }
                 (std::mem::take(&mut rounds.readers), std::mem::take(&mut rounds.members))
             };
             if !readers.is_empty() {
-                parties.push_back(Party {
+                batches.push_back(Party {
                     until: self.clock.now_ms() + self.timeout.as_millis() as u64,
                     readers,
                 });
             }
-            let now = *self.leadership.borrow_and_update();
-            let alone = self.consensus.sole_voter();
-            let outcome = self.round(now, &mut elsewhere).await;
-            if let (Ok(index), Some(period)) = (outcome, alone)
-                && now.here
+
+            let current = *self.leadership.borrow_and_update();
+            let sole_period = self.consensus.sole_voter();
+            let outcome = self.round(current, &mut remote).await;
+            if let (Ok(index), Some(period)) = (outcome, sole_period)
+                && current.here
                 && *self.applied.borrow() >= index
             {
                 self.proven_alone.store(period, Ordering::Release);
             }
-            let for_members = if now.here { outcome } else { Err(Unavailable::NoLeader) };
-            for tell in members {
+
+            let for_members = if current.here { outcome } else { Err(Unavailable::NoLeader) };
+            for sender in members {
                 // The receiver may be gone.
-                let _ = tell.send(for_members);
+                let _ = sender.send(for_members);
             }
             match outcome {
-                Ok(index) => self.release(index, std::mem::take(&mut parties)),
-                Err(unavailable) => self.retry(unavailable, &mut parties).await,
+                Ok(index) => self.release(index, std::mem::take(&mut batches)),
+                Err(unavailable) => self.retry(unavailable, &mut batches).await,
             }
         }
     }
 
-    async fn round(&self, now: Leadership, elsewhere: &mut ReadIndexes) -> Result<u64, Unavailable> {
-        let asked = async {
-            match now.leader_term() {
+    async fn round(&self, current: Leadership, remote: &mut ReadIndexes) -> Result<u64, Unavailable> {
+        let request = async {
+            match current.leader_term() {
                 None => Err(Unavailable::NoLeader),
-                Some(leader_term) if leader_term.member == elsewhere.own() => {
-                    self.consensus.read_index().await
-                }
+                Some(leader_term) if leader_term.member == remote.own() => self.consensus.read_index().await,
                 Some(leader_term) => {
                     let mut leadership = self.leadership.clone();
                     tokio::select! {
                         biased;
                         // The member that was asked no longer leads.
                         _ = leadership.wait_for(|other| other.leader_term() != Some(leader_term)) => Err(Unavailable::LeaderChanged),
-                        answer = elsewhere.ask(leader_term) => answer,
+                        response = remote.ask(leader_term) => response,
                     }
                 }
             }
         };
-        tokio::time::timeout(self.patience, asked).await.unwrap_or(Err(Unavailable::TimedOut))
+
+        tokio::time::timeout(self.patience, request).await.unwrap_or(Err(Unavailable::TimedOut))
     }
 
     /// Completes the readers once this member has applied the log up to `index`.
-    fn release(&self, index: u64, parties: VecDeque<Party>) {
-        let Some(oldest) = parties.front() else { return };
+    fn release(&self, index: u64, batches: VecDeque<Party>) {
+        let Some(oldest) = batches.front() else { return };
         if *self.applied.borrow() >= index {
-            return tell(parties, Ok(()));
+            return complete_all(batches, Ok(()));
         }
-        let left = Duration::from_millis(oldest.until.saturating_sub(self.clock.now_ms()));
+
+        let remaining = Duration::from_millis(oldest.until.saturating_sub(self.clock.now_ms()));
         let mut applied = self.applied.clone();
         tokio::spawn(async move {
-            let outcome = match tokio::time::timeout(left, applied.wait_for(|at| *at >= index)).await {
+            let outcome = match tokio::time::timeout(
+                remaining,
+                applied.wait_for(|applied_index| *applied_index >= index),
+            )
+            .await
+            {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) => Err(Unavailable::Stopped),
                 Err(_) => Err(Unavailable::TimedOut),
             };
-            tell(parties, outcome);
+            complete_all(batches, outcome);
         });
     }
 
-    /// Fails the readers whose time is over. If others remain, waits a moment or for another
+    /// Fails the readers whose deadline has passed. If others remain, waits a moment or for another
     /// leader.
-    async fn retry(&mut self, unavailable: Unavailable, parties: &mut VecDeque<Party>) {
+    async fn retry(&mut self, unavailable: Unavailable, batches: &mut VecDeque<Party>) {
         let stopped = unavailable == Unavailable::Stopped;
         let now = self.clock.now_ms();
-        while let Some(party) = parties.pop_front_if(|party| stopped || party.until <= now) {
+        while let Some(batch) = batches.pop_front_if(|batch| stopped || batch.until <= now) {
             let failure = if stopped { Unavailable::Stopped } else { Unavailable::TimedOut };
-            tell([party], Err(failure));
+            complete_all([batch], Err(failure));
         }
-        if let Some(first) = parties.front() {
-            let pause = PAUSE.min(Duration::from_millis(first.until - now));
+
+        if let Some(first) = batches.front() {
+            let delay = PAUSE.min(Duration::from_millis(first.until - now));
             // Retry, whether or not the leader has changed. An error means that this member is
             // stopping.
-            if let Ok(Err(_)) = tokio::time::timeout(pause, self.leadership.changed()).await {
-                tell(std::mem::take(parties), Err(Unavailable::Stopped));
+            if let Ok(Err(_)) = tokio::time::timeout(delay, self.leadership.changed()).await {
+                complete_all(std::mem::take(batches), Err(Unavailable::Stopped));
             }
         }
     }
 }
 
-fn tell(parties: impl IntoIterator<Item = Party>, outcome: Result<(), Unavailable>) {
-    for tell in parties.into_iter().flat_map(|party| party.readers) {
+fn complete_all(batches: impl IntoIterator<Item = Party>, outcome: Result<(), Unavailable>) {
+    for sender in batches.into_iter().flat_map(|batch| batch.readers) {
         // The reader may be gone.
-        let _ = tell.send(outcome);
+        let _ = sender.send(outcome);
     }
 }

@@ -24,8 +24,8 @@ pub struct Recipe {
     /// First segment of the recipe's keys.
     pub kind: &'static str,
     /// Returns the items to reconcile after a revision with these events, as strings that only
-    /// `help` interprets. Runs for every revision on the leader, so it must be fast. [`names_with_losses`]
-    /// suits most recipes.
+    /// `reconcile` interprets. Runs for every revision on the leader, so it must be fast.
+    /// [`names_with_losses`] suits most recipes.
     pub affected: fn(&LocalStore, &[&Event]) -> BTreeSet<String>,
     /// Returns the item to reconcile for an existing key when a new leader takes over, or `None` if
     /// the key requires nothing.
@@ -48,7 +48,7 @@ const EVENTS_PER_ITEM: usize = 32;
 const BACKLOG_MAX: usize = 4_096;
 /// Keys per page when all keys are read.
 const PAGE: i64 = 1_000;
-/// Delay before a retry when the cluster did not answer.
+/// Delay before a retry when the cluster did not respond.
 const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
@@ -58,13 +58,14 @@ pub struct Reconciler {
     pub recipes: Recipes,
 }
 
-/// An item to reconcile: the recipe's kind, and the string for `help`.
+/// An item to reconcile: the recipe's kind, and the string for `reconcile`.
 type WorkItem = (&'static str, String);
 
 /// The items that wait to be reconciled.
 #[derive(Default)]
 struct Due {
-    /// From small changes. They go first, so that a lock's next waiter does not wait for the backlog.
+    /// From small changes. They go first, so that a lock's next waiter does not wait for the
+    /// backlog.
     recent: BTreeSet<WorkItem>,
     /// From the check of all keys and from large changes.
     backlog: VecDeque<BTreeSet<WorkItem>>,
@@ -78,8 +79,12 @@ impl Due {
                 return self.recent.take(&item);
             }
             match self.backlog.front_mut()?.pop_first() {
-                Some(item) => drop(self.recent.insert(item)),
-                None => drop(self.backlog.pop_front()),
+                Some(item) => {
+                    self.recent.insert(item);
+                }
+                None => {
+                    self.backlog.pop_front();
+                }
             }
         }
     }
@@ -91,11 +96,12 @@ impl Reconciler {
         if self.recipes.is_empty() {
             return;
         }
+
         let mut leadership = self.leadership.clone();
-        while leadership.wait_for(|now| now.here).await.is_ok() {
+        while leadership.wait_for(|state| state.here).await.is_ok() {
             tokio::select! {
                 () = self.serve() => {}
-                _ = leadership.wait_for(|now| !now.here) => {}
+                _ = leadership.wait_for(|state| !state.here) => {}
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -105,18 +111,18 @@ impl Reconciler {
     /// missed.
     async fn serve(&self) {
         let reconciler = self.clone();
-        let begun = offload::run(Lane::Urgent, async move { reconciler.begin().await });
-        let Some((stream, existing)) = begun.await else { return };
+        let scan = offload::run(Lane::Urgent, async move { reconciler.begin().await });
+        let Some((stream, existing)) = scan.await else { return };
 
-        let mut due = Large::new(Due { backlog: [existing].into(), ..Due::default() });
-        let due = due.get_mut();
+        let mut queue = Large::new(Due { backlog: [existing].into(), ..Due::default() });
+        let queue = queue.get_mut();
         let mut running = BTreeSet::new();
         let mut jobs = FuturesUnordered::new();
         let mut work = 0;
 
-        while due.backlog.len() <= BACKLOG_MAX {
+        while queue.backlog.len() <= BACKLOG_MAX {
             while jobs.len() < UNDER_WAY_MAX
-                && let Some(item) = due.take(&running)
+                && let Some(item) = queue.take(&running)
             {
                 running.insert(item.clone());
                 jobs.push(self.reconcile(item));
@@ -127,19 +133,19 @@ impl Reconciler {
                     work += EVENTS_PER_ITEM;
                     running.remove(&item);
                     if !is_done {
-                        due.recent.insert(item);
+                        queue.recent.insert(item);
                     }
                 }
                 next = stream.next() => match next {
                     Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_TURN => {
                         work += delivery.count();
-                        due.recent.extend(self.affected_by(&delivery));
+                        queue.recent.extend(self.affected_by(&delivery));
                     }
                     Ok(Next::Events(delivery)) => {
                         let reconciler = self.clone();
                         let items = simulation::blocking(move || reconciler.affected_by(&delivery));
                         let Ok(items) = items.await else { return };
-                        due.backlog.push_back(items);
+                        queue.backlog.push_back(items);
                     }
                     Ok(Next::Progress { .. }) => {}
                     Ok(Next::Canceled { .. } | Next::Denied { .. } | Next::Stopping) | Err(_) => return,
@@ -158,7 +164,7 @@ impl Reconciler {
     /// before.
     async fn begin(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
         let (mut key, end) = Root::server().below(&[]);
-        let mut things = BTreeSet::new();
+        let mut items = BTreeSet::new();
         let mut from = None;
         loop {
             let range = RangeRequest {
@@ -171,18 +177,20 @@ impl Reconciler {
                 ..RangeRequest::default()
             };
             let page = self.here.range(range).await.ok()?;
+
             from = from.or(page.header.map(|header| header.revision));
-            things.extend(page.kvs.iter().filter_map(|kv| self.existing(&kv.key)));
+            items.extend(page.kvs.iter().filter_map(|kv| self.existing(&kv.key)));
             match page.kvs.last() {
                 Some(last) if page.more => key = [&last.key[..], &[0]].concat(),
                 Some(_) | None => break,
             }
         }
+
         let stream = self.here.node.watches.open(None);
         let (key, end) = Root::server().below(&[]);
         let spec = WatchSpec::new(Interval::new(&key, &end), Revision(from? + 1));
         stream.create(&spec).ok()?;
-        Some((stream, things))
+        Some((stream, items))
     }
 
     fn affected_by(&self, delivery: &Delivery) -> BTreeSet<WorkItem> {
@@ -191,19 +199,19 @@ impl Reconciler {
 
     /// Returns the items to reconcile after a revision.
     fn affected(&self, events: &[&Event]) -> BTreeSet<WorkItem> {
-        let mut things = BTreeSet::new();
+        let mut items = BTreeSet::new();
         for recipe in self.recipes {
-            let own: Vec<&Event> = events
+            let recipe_events: Vec<&Event> = events
                 .iter()
                 .copied()
                 .filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes()))
                 .collect();
-            if !own.is_empty() {
-                let words = (recipe.affected)(&self.here, &own);
-                things.extend(words.into_iter().map(|word| (recipe.kind, word)));
+            if !recipe_events.is_empty() {
+                let names = (recipe.affected)(&self.here, &recipe_events);
+                items.extend(names.into_iter().map(|name| (recipe.kind, name)));
             }
         }
-        things
+        items
     }
 
     fn existing(&self, key: &[u8]) -> Option<WorkItem> {
@@ -212,17 +220,19 @@ impl Reconciler {
         Some((recipe.kind, (recipe.item_of)(key)?))
     }
 
-    fn reconcile(&self, thing: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
-        let help = self.recipes.iter().find(|recipe| recipe.kind == thing.0).map(|recipe| recipe.reconcile);
-        let here = self.here.clone();
+    fn reconcile(&self, item: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
+        let reconcile =
+            self.recipes.iter().find(|recipe| recipe.kind == item.0).map(|recipe| recipe.reconcile);
+        let store = self.here.clone();
+
         async move {
-            let Some(help) = help else { return (thing, true) };
-            match offload::run(Lane::Bulk, help(here, thing.1.clone())).await {
-                Ok(()) => (thing, true),
+            let Some(reconcile) = reconcile else { return (item, true) };
+            match offload::run(Lane::Bulk, reconcile(store, item.1.clone())).await {
+                Ok(()) => (item, true),
                 Err(failure) => {
-                    tracing::debug!(kind = thing.0, name = thing.1, %failure, "could not see to what is due yet");
+                    tracing::debug!(kind = item.0, name = item.1, %failure, "reconciliation failed; retrying");
                     tokio::time::sleep(PAUSE).await;
-                    (thing, false)
+                    (item, false)
                 }
             }
         }
@@ -232,19 +242,20 @@ impl Reconciler {
 /// Returns the names that lost a key in a revision. Names that also got a key are skipped: the
 /// recipe itself made that transition and left nothing due. Names without any remaining keys have
 /// no waiters.
-pub fn names_with_losses(here: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
-    let mut lost = BTreeSet::new();
+pub fn names_with_losses(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+    let mut deleted = BTreeSet::new();
     let mut put = BTreeSet::new();
     for event in events {
-        let Some(place) = name_prefix(&event.key) else { continue };
+        let Some(prefix) = name_prefix(&event.key) else { continue };
         if event.place.tombstone {
-            lost.insert(place)
+            deleted.insert(prefix);
         } else {
-            put.insert(place)
-        };
+            put.insert(prefix);
+        }
     }
-    let waited_for = lost.difference(&put).filter(|place| here.has_keys_below(place));
-    waited_for.filter_map(|place| name(place)).collect()
+
+    let non_empty = deleted.difference(&put).filter(|prefix| store.has_keys_below(prefix));
+    non_empty.filter_map(|prefix| name(prefix)).collect()
 }
 
 /// Returns the name that a key belongs to, which is its second segment.
@@ -259,9 +270,8 @@ fn kind(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns the part of a key up to its name, including the separator after it.
 fn name_prefix(key: &[u8]) -> Option<&[u8]> {
-    let below = key.strip_prefix(PREFIX)?;
-    let mut separators = below.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
-    let (_, end) = (separators.next()?, separators.next()?);
+    let suffix = key.strip_prefix(PREFIX)?;
+    let (end, _) = suffix.iter().enumerate().filter(|(_, byte)| **byte == b'/').nth(1)?;
     key.get(..PREFIX.len() + end + 1)
 }
 
@@ -273,17 +283,19 @@ mod tests {
     fn recent_items_precede_the_backlog_and_running_ones_wait() {
         let items =
             |names: &str| names.chars().map(|name| ("lock", name.to_string())).collect::<BTreeSet<_>>();
-        let mut due = Due { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
-        let mut drain =
-            |running| std::iter::from_fn(|| due.take(&items(running))).map(|item| item.1).collect::<String>();
+        let mut queue = Due { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
+        let mut drain = |running| {
+            std::iter::from_fn(|| queue.take(&items(running))).map(|item| item.1).collect::<String>()
+        };
 
         assert_eq!(drain("a"), "zbc");
         assert_eq!(drain(""), "a");
     }
 
     #[test]
-    fn keys_are_told_apart_by_kind_and_name() {
+    fn key_is_parsed_into_kind_and_name() {
         assert_eq!(PREFIX, Root::server().as_bytes());
+
         let key = Root::server().key(&["lock", "jobs/nightly", "h", "1"]);
         assert_eq!(kind(&key), Some(&b"lock"[..]));
         assert_eq!(name_prefix(&key), Some(&b"/_tenure/lock/jobs%2Fnightly/"[..]));

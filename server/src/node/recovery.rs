@@ -21,7 +21,7 @@ impl Node {
     pub async fn complete_recovery(&self) {
         let Some(recovery) = *self.recovery.borrow() else { return };
         while let Err(error) = self.raise_revision(recovery).await {
-            tracing::debug!(?error, "the revision is not raised yet");
+            tracing::debug!(?error, "cannot raise the revision; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         self.recovery.send_replace(None);
@@ -39,7 +39,7 @@ impl Node {
 
     async fn raise_revision(&self, recovery: Recovery) -> Result<(), Error> {
         self.read_index.confirm().await?;
-        let known = self.view.machine().revision();
+        let current = self.view.machine().revision();
         let members: Vec<u64> = self.view.machine().members().iter().map(|member| member.id).collect();
 
         // The start with the flag ended before it removed the other members, so nothing was lost.
@@ -54,7 +54,7 @@ impl Node {
             return Ok(());
         }
 
-        let Target { revision, from_clock } = raise::target(known, self.members.median_unix_ms().await);
+        let Target { revision, from_clock } = raise::target(current, self.members.median_unix_ms().await);
         let completes_restore = recovery == Recovery::Restore;
         let raise = RevisionRaise { revision: revision.0, compact: true, completes_restore };
         let written = self.writer.write_own(command(Operation::RevisionRaise(raise))).await?;

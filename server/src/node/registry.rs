@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tenure_recipes::registry::{
-    Dependencies, KeyChange, Registry, ServiceCheck, affected as concerned_services,
+    Dependencies, KeyChange, Registry, ServiceCheck, affected as affected_services,
 };
 use tenure_recipes::{Failure, Root};
 use tenure_state::Event;
@@ -21,32 +21,34 @@ pub const RECIPE: Recipe = Recipe { kind: "registry", affected, item_of: existin
 const LOOKS: [(char, ServiceCheck); 3] =
     [('-', ServiceCheck::Emptied), ('+', ServiceCheck::Recovered), ('!', ServiceCheck::Ended)];
 
-pub fn at(here: LocalStore) -> Registry<LocalStore> {
-    let leases = here.clone();
-    let calendar = here.clone();
-    let supply = Dependencies {
+pub fn at(store: LocalStore) -> Registry<LocalStore> {
+    let leases = store.clone();
+    let clock = store.clone();
+    let dependencies = Dependencies {
         lease: Arc::new(move || leases.unused_lease()),
-        unix_ms: Arc::new(move || calendar.unix_ms()),
+        unix_ms: Arc::new(move || clock.unix_ms()),
     };
-    Registry::new(here, Root::server(), supply)
+
+    Registry::new(store, Root::server(), dependencies)
 }
 
-fn affected(here: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
-    let deeds = events.iter().map(|event| {
-        let deed = if event.place.tombstone { KeyChange::Deleted } else { KeyChange::Put };
-        (&event.key[..], deed)
+fn affected(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+    let changes = events.iter().map(|event| {
+        let change = if event.place.tombstone { KeyChange::Deleted } else { KeyChange::Put };
+        (&event.key[..], change)
     });
     let root = Root::server();
-    let worth_it = |service: &str, look: ServiceCheck| match look.needs(&root, service) {
-        Some((prefix, there)) => here.has_keys_below(&prefix) == there,
+    let is_needed = |service: &str, check: ServiceCheck| match check.needs(&root, service) {
+        Some((prefix, must_exist)) => store.has_keys_below(&prefix) == must_exist,
         None => true,
     };
-    let mut words = BTreeSet::new();
-    for (service, looks) in concerned_services(&root, deeds) {
-        let said = LOOKS.iter().filter(|(_, look)| looks.contains(look) && worth_it(&service, *look));
-        words.extend(said.map(|(word, _)| format!("{word}{service}")));
+
+    let mut items = BTreeSet::new();
+    for (service, checks) in affected_services(&root, changes) {
+        let needed = LOOKS.iter().filter(|(_, check)| checks.contains(check) && is_needed(&service, *check));
+        items.extend(needed.map(|(tag, _)| format!("{tag}{service}")));
     }
-    words
+    items
 }
 
 /// Returns a check of the whole service, which finds what became due while there was no leader.
@@ -54,12 +56,15 @@ fn existing(key: &[u8]) -> Option<String> {
     reconciler::name(key).map(|service| format!("!{service}"))
 }
 
-fn reconcile(here: LocalStore, word: String) -> BoxFuture<'static, Result<(), Failure>> {
+fn reconcile(store: LocalStore, item: String) -> BoxFuture<'static, Result<(), Failure>> {
     Box::pin(async move {
-        let mut letters = word.chars();
-        let said = letters.next();
-        let look =
-            LOOKS.iter().find(|(word, _)| Some(*word) == said).map_or(ServiceCheck::Ended, |(_, look)| *look);
-        at(here).run_check(letters.as_str(), look).await
+        let mut chars = item.chars();
+        let first_char = chars.next();
+        let check = LOOKS
+            .iter()
+            .find(|(tag, _)| Some(*tag) == first_char)
+            .map_or(ServiceCheck::Ended, |(_, check)| *check);
+
+        at(store).run_check(chars.as_str(), check).await
     })
 }

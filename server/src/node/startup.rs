@@ -19,7 +19,8 @@ const LEVEL_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Waits until a member with an unused log is admitted, then lets it take part in Raft. Peers
-    /// must be served meanwhile. `claim` stores the identity; it is not called if the log is in use.
+    /// must be served meanwhile. `claim` stores the identity; it is not called if the log is in
+    /// use.
     pub async fn enter<E: From<joining::Error>>(
         &self,
         identity: &Identity,
@@ -45,36 +46,43 @@ impl Node {
     /// - There is a leader.
     /// - All entries acknowledged earlier are applied here, so that clients never see an older
     ///   state than before.
-    /// - If this member leads, it counts the leases' time.
+    /// - If this member leads, it tracks lease deadlines.
     /// - The log contains this member's name and addresses.
     /// - The cluster has its feature level, so that a new cluster keeps all promises from its first
     ///   request on. This is not awaited for long, because an earlier version may run elsewhere.
     pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
         let leadership = self.consensus.leadership();
-        let mut looked_ms = 0;
+        let mut waited_ms = 0;
         while let Err(unavailable) = self.read_index.confirm().await {
             if let Some(failure) = self.consensus.failure() {
                 return Err(StartError::new(failure));
             }
             tracing::warn!(?unavailable, "still waiting for a leader before serving");
         }
+
         loop {
-            let now = *leadership.borrow();
+            let state = *leadership.borrow();
             let published =
-                self.view.machine().members().get(member.0).is_some_and(|own| !own.name.is_empty());
-            let counts = !now.here || self.leases.counted().await.is_ok();
-            let is_settled =
-                self.view.machine().level() >= LATEST || looked_ms >= self.level_patience().as_millis();
-            if now.leader.is_some() && published && counts && is_settled {
+                self.view.machine().members().get(member.0).is_some_and(|local| !local.name.is_empty());
+            let leases_ready = !state.here || self.leases.counted().await.is_ok();
+            let level_ready =
+                self.view.machine().level() >= LATEST || waited_ms >= self.level_patience().as_millis();
+            if state.leader.is_some() && published && leases_ready && level_ready {
                 return Ok(());
             }
             if let Some(failure) = self.consensus.failure() {
                 return Err(StartError::new(failure));
             }
+
             tokio::time::sleep(READY_LOOK).await;
-            looked_ms += READY_LOOK.as_millis();
-            if looked_ms % 5_000 == 0 {
-                tracing::warn!(leader = now.leader, published, counts, "still waiting to serve");
+            waited_ms += READY_LOOK.as_millis();
+            if waited_ms % 5_000 == 0 {
+                tracing::warn!(
+                    leader = state.leader,
+                    published,
+                    counts = leases_ready,
+                    "not yet able to serve client requests"
+                );
             }
         }
     }

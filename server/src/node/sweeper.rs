@@ -61,23 +61,24 @@ type Hashes = Arc<Mutex<VecDeque<HistoryHash>>>;
 impl Sweeper {
     /// Returns the handle, and the task to run.
     pub fn new(view: Arc<View>, pace: Pace) -> (Sweeper, impl Future<Output = ()>) {
-        let (wanted, operations) = watch::channel(Wanted { floors: view.machine().floors(), hash: None });
-        let (done, swept) = watch::channel(Revision(0));
+        let (target, targets) = watch::channel(Wanted { floors: view.machine().floors(), hash: None });
+        let (progress, swept) = watch::channel(Revision(0));
         let hashes = Hashes::default();
-        let sweeper = Sweeper { view: view.clone(), wanted: Arc::new(wanted), swept, hashes: hashes.clone() };
-        (sweeper, run(view, pace, operations, done, hashes))
+
+        let sweeper = Sweeper { view: view.clone(), wanted: Arc::new(target), swept, hashes: hashes.clone() };
+        (sweeper, run(view, pace, targets, progress, hashes))
     }
 
     pub fn follow(&self, effect: &Effect) {
         match *effect {
-            Effect::Compacted { revision, physical } => self.wanted.send_modify(|wanted| {
+            Effect::Compacted { revision, physical } => self.wanted.send_modify(|target| {
                 if physical {
-                    wanted.hash = Some(HashWanted { above: wanted.floors.all, at: revision });
+                    target.hash = Some(HashWanted { above: target.floors.all, at: revision });
                 }
-                wanted.floors.all = revision;
+                target.floors.all = revision;
             }),
             Effect::InternalCompacted { revision } => {
-                self.wanted.send_modify(|wanted| wanted.floors.internal = revision);
+                self.wanted.send_modify(|target| target.floors.internal = revision);
             }
             _ => {}
         }
@@ -104,6 +105,7 @@ impl Sweeper {
         if due {
             self.swept(revision).await?;
         }
+
         let found = self.hashes.lock().iter().find(|hash| hash.at == revision).copied();
         Ok(found.map(|hash| HistoryHash { current: self.view.machine().revision(), ..hash }))
     }
@@ -113,35 +115,37 @@ impl Sweeper {
 async fn run(
     view: Arc<View>,
     pace: Pace,
-    mut operations: watch::Receiver<Wanted>,
-    done: watch::Sender<Revision>,
+    mut targets: watch::Receiver<Wanted>,
+    progress: watch::Sender<Revision>,
     hashes: Hashes,
 ) {
     let mut hashed = Revision(0);
     let mut swept = None;
     loop {
-        let Wanted { floors, hash } = *operations.borrow_and_update();
+        let Wanted { floors, hash } = *targets.borrow_and_update();
         let hash = hash.filter(|hash| hash.at > hashed);
         hashed = hash.map_or(hashed, |hash| hash.at);
+
         if let Err(fatal) = compact(&view, pace, floors, swept != Some(floors.all), hash, &hashes).await {
-            tracing::error!(%fatal, "could not remove compacted history; restart this member once its disk is well");
+            tracing::error!(%fatal, "cannot remove compacted history; check the disk, then restart this member");
             return;
         }
+
         swept = Some(floors.all);
-        done.send_replace(floors.all);
-        if operations.changed().await.is_err() {
+        progress.send_replace(floors.all);
+        if targets.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Removes the records that these floors made unreadable: of `all` keys, or only of the server's
+/// Removes the records that these floors made unreadable: of all keys, or only of the server's
 /// own.
 async fn compact(
     view: &Arc<View>,
     pace: Pace,
     floors: Floors,
-    all: bool,
+    all_keys: bool,
     hash: Option<HashWanted>,
     hashes: &Hashes,
 ) -> Result<(), Fatal> {
@@ -153,7 +157,8 @@ async fn compact(
             hashes.pop_front();
         }
     }
-    let interval = if all { Interval::new(&[], &[0]) } else { internal::interval() };
+
+    let interval = if all_keys { Interval::new(&[], &[0]) } else { internal::interval() };
     sweep(view, floors, &interval, pace).await
 }
 
@@ -167,6 +172,7 @@ async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> 
         if after.is_none() {
             return view.store().settled().await;
         }
+
         match dropped {
             0 => bulk::turn().await,
             _ => tokio::time::sleep(pace.rest).await,

@@ -59,9 +59,9 @@ impl LocalStore {
         )))
     }
 
-    /// Returns a store for the reports of sessions that were just renewed. It is linearizable, unless
-    /// apply is behind and `known_revision` is not 0. Then it has reached that revision and every
-    /// revocation that concerns the sessions.
+    /// Returns a store for the reports of sessions that were just renewed. It is linearizable,
+    /// unless apply is behind and `known_revision` is not 0. Then it has reached that revision and
+    /// every revocation that concerns the sessions.
     pub async fn for_reports(
         &self,
         sessions: &[LeaseId],
@@ -98,11 +98,11 @@ impl LeaseKeys for LocalStore {
         let (keys, revision) = {
             let machine = self.node.view.machine();
             let Some(lease) = machine.leases().get(LeaseId(lease)) else { return Ok(None) };
-            let wanted = prefixes.iter().flat_map(|prefix| {
+            let matching = prefixes.iter().flat_map(|prefix| {
                 let following = lease.keys.range::<[u8], _>((Included(&prefix[..]), Unbounded));
                 following.take_while(|key| key.starts_with(prefix))
             });
-            (wanted.cloned().collect::<Vec<_>>(), machine.revision().0)
+            (matching.cloned().collect::<Vec<_>>(), machine.revision().0)
         };
 
         let mut found = Vec::with_capacity(keys.len());

@@ -59,7 +59,8 @@ struct Hub {
 }
 
 impl Hub {
-    /// Matches changes and wakes streams as far as the current step allows. Returns true if work remains.
+    /// Matches changes and wakes streams as far as the current step allows. Returns true if work
+    /// remains.
     fn advance(&mut self) -> bool {
         self.to_wake.extend(self.watchers.advance(&mut self.work_left));
         if self.to_wake.is_empty() && std::mem::take(&mut self.wake_all) {
@@ -147,10 +148,13 @@ impl Watches {
     pub fn follow(&self, effect: Effect) {
         match effect {
             Effect::Changed(change) => {
-                let change = match planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0 {
-                    true => Arc::new(Change { revision: change.revision, events: Box::default() }),
-                    false => change,
+                let drop_events = planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0;
+                let change = if drop_events {
+                    Arc::new(Change { revision: change.revision, events: Box::default() })
+                } else {
+                    change
                 };
+
                 self.large.keep(&change);
                 self.update(|hub| hub.watchers.enqueue(change));
             }
@@ -245,7 +249,9 @@ impl Watches {
     pub fn stop(&self) {
         let mut hub = self.hub.lock();
         hub.stopping = true;
-        hub.wakers.values().for_each(|waker| waker.notify_one());
+        for waker in hub.wakers.values() {
+            waker.notify_one();
+        }
     }
 
     /// Examines every watcher. Call it on a blocking thread.

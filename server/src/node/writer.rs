@@ -20,7 +20,7 @@ use super::forwarding::PendingProposals;
 use super::level::Gate;
 use crate::raft::{Consensus, Deferred, Held, Leadership, Reply, Unavailable};
 
-/// Maximum delay of an unhurried command while no other arrives. It covers the time in which a
+/// Maximum delay of a deferrable command while no other arrives. It covers the time in which a
 /// contended lock passes from one holder to the next, if the members are close to each other.
 const LINGER: Duration = Duration::from_millis(5);
 
@@ -29,7 +29,7 @@ const LINGER: Duration = Duration::from_millis(5);
 pub struct Limits {
     /// Maximum size of a command in bytes, set by `--max-request-bytes`.
     pub request_bytes_max: usize,
-    /// Maximum number of proposed commands without an answer. More are refused as too many
+    /// Maximum number of proposed commands without a response. More are refused as too many
     /// requests, as in etcd.
     pub under_way_max: usize,
     /// Maximum total bytes of those commands.
@@ -81,10 +81,11 @@ impl Writer {
 
     /// Proposes the command and returns its result once it was applied.
     ///
-    /// Not an async function, because its future would keep room for the command.
+    /// Not an async function, because its future would be as large as the command.
     pub fn write(&self, command: Command) -> impl Future<Output = Result<Written, Error>> + Send {
         let required = level::required(&command);
         let prepared = self.prepare(command);
+
         async move {
             let (proposal, mut admitted) = prepared?;
             self.gate.check(required).await?;
@@ -106,6 +107,7 @@ impl Writer {
             self.linger().await;
             return self.write(command).await;
         }
+
         self.gate.check(level::required(&command)).await?;
         let (proposal, admitted) = self.prepare(command)?;
         let outcome = self.pending.add_deferrable(proposal, Box::new(admitted));
@@ -123,6 +125,7 @@ impl Writer {
         if proposal.len() > self.limits.request_bytes_max {
             return Err(Error::TooLarge);
         }
+
         let admitted = self.admission.admit(proposal.len(), || class)?;
         Ok((proposal, admitted))
     }
@@ -132,8 +135,8 @@ impl Writer {
     pub async fn write_own(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
-        let counted = self.admission.count(proposal.len());
-        self.propose(proposal, counted).await
+        let reservation = self.admission.count(proposal.len());
+        self.propose(proposal, reservation).await
     }
 
     /// Writes a command that is valid only in this member's current term as the leader. It is never
@@ -141,11 +144,12 @@ impl Writer {
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
-        let counted = self.admission.count(proposal.len());
-        self.written(self.propose_here(Proposal(proposal.into()), counted).await)
+        let reservation = self.admission.count(proposal.len());
+        self.written(self.propose_here(Proposal(proposal.into()), reservation).await)
     }
 
-    /// Like [`Writer::write_as_leader`], but returns the entry's position as soon as it is committed.
+    /// Like [`Writer::write_as_leader`], but returns the entry's position as soon as it is
+    /// committed.
     pub async fn commit_as_leader(&self, command: Command) -> Result<Position, Error> {
         self.gate.check(level::required(&command)).await?;
         Ok(self.consensus.commit(Proposal(Proposal::encode(command, 0).into())).await?)
@@ -155,12 +159,13 @@ impl Writer {
         if !self.leadership.borrow().here {
             return self.written(self.forward(proposal, admitted).await);
         }
+
         let proposal = Proposal(proposal.into());
         let outcome = match self.propose_here(proposal.clone(), admitted).await {
             // The command was not proposed, so another leader may propose it.
             Err(Unavailable::NoLeader) => {
-                let counted = self.admission.count(proposal.0.len());
-                self.forward(proposal.0.to_vec(), counted).await
+                let reservation = self.admission.count(proposal.0.len());
+                self.forward(proposal.0.to_vec(), reservation).await
             }
             outcome => outcome,
         };
@@ -172,11 +177,11 @@ impl Writer {
         tokio::time::timeout(self.limits.timeout, proposed).await.unwrap_or(Err(Unavailable::TimedOut))
     }
 
-    /// Forwards the proposal to the leader, and waits for one if there is none. The pending apply
-    /// the timeout.
+    /// Forwards the proposal to the leader, and waits for one if there is none.
+    /// [`PendingProposals`] enforces the timeout.
     async fn forward(&self, proposal: Vec<u8>, admitted: Admitted) -> Result<Reply, Unavailable> {
-        let told = self.pending.add(proposal, Box::new(admitted));
-        told.await.unwrap_or(Err(Unavailable::Stopped))
+        let receiver = self.pending.add(proposal, Box::new(admitted));
+        receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     fn written(&self, outcome: Result<Reply, Unavailable>) -> Result<Written, Error> {
@@ -195,21 +200,21 @@ impl Writer {
         self.limits.request_bytes_max
     }
 
-    /// Returns the number of proposals without an answer.
+    /// Returns the number of proposals without a response.
     pub fn under_way(&self) -> usize {
         self.admission.in_flight()
     }
 
-    /// Returns the number of proposals that failed without an answer since this member started.
+    /// Returns the number of proposals that failed without a response since this member started.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
     fn failed(&self, unavailable: Unavailable) -> Error {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        let now = *self.leadership.borrow();
+        let state = *self.leadership.borrow();
         match unavailable {
-            Unavailable::TimedOut if now.lost && now.leader.is_some() => Unavailable::CutOff.into(),
+            Unavailable::TimedOut if state.lost && state.leader.is_some() => Unavailable::CutOff.into(),
             unavailable => unavailable.into(),
         }
     }

@@ -31,7 +31,7 @@ const ENTRIES_AT_ONCE: usize = 256;
 pub trait ApplyListener: Send + Sync + 'static {
     fn follow(&self, at: Position, effects: Vec<Effect>);
 
-    /// Waits until the listener has room for further effects.
+    /// Waits until the listener has capacity for further effects.
     fn room(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -48,28 +48,28 @@ pub trait ApplyListener: Send + Sync + 'static {
     fn answer(&self, number: u64, reply: Reply);
 
     /// Reports that an entry with this member's proposal `number` was skipped.
-    fn skipped(&self, number: u64, why: SkipReason);
+    fn skipped(&self, number: u64, reason: SkipReason);
 }
 
-/// Reason why a proposal was not applied at its place in the log.
+/// Reason why a proposal was not applied at its position in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SkipReason {
-    /// Already applied at an earlier place, or given up by its member.
+    /// Already applied at an earlier position, or given up by its member.
     Repeated,
     /// It has no run, so repetitions of it cannot be recognised. If its proposer still waits, it
     /// was not applied anywhere and may be sent again with a run.
     WithoutRun,
 }
 
-/// The consensus library's state machine, which wraps the state of `tenure_state` and the store.
+/// openraft's state machine, which wraps the state of `tenure_state` and the store.
 pub struct StateMachine {
     pub(super) view: Arc<View>,
     listener: Arc<dyn ApplyListener>,
     pub(super) applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     pub(super) record_bytes_max: usize,
-    /// Size of the commands applied since the last snapshot, in bytes. `heavy_log` is notified when
-    /// it is large.
+    /// Size of the commands applied since the last snapshot, in bytes. `snapshot_due` is notified
+    /// when it reaches [`UNSAVED_BYTES_MAX`].
     unsaved_bytes: usize,
     snapshot_due: Arc<Notify>,
     sole_voter: SoleVoter,
@@ -106,6 +106,7 @@ impl StateMachine {
             }
             None => (None, StoredMembership::default()),
         };
+
         Ok(StateMachine {
             view,
             listener,
@@ -183,18 +184,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let chunk = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
             self.view.store().room().await.map_err(io::Error::other)?;
             self.listener.room().await;
+
             if let Some((last, _)) = chunk.last() {
                 if self.sole_voter.leads_others(leader_term(&last.log_id).member) {
-                    // Lets the tasks run first that tell the followers what is committed, because the
-                    // followers' clients wait for that.
+                    // Let the replication tasks send the commit index first, because the
+                    // followers' clients wait for it.
                     tokio::task::yield_now().await;
                 }
                 self.durable.wait(last.log_id.index).await?;
             }
-            let since = Stopwatch::start();
-            let entries = chunk.len();
+
+            let stopwatch = Stopwatch::start();
+            let count = chunk.len();
             self.apply_entries(chunk).await?;
-            self.meters.apply.applied(entries, since.read());
+            self.meters.apply.applied(count, stopwatch.read());
         }
         Ok(())
     }
@@ -208,7 +211,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.unsaved_bytes = 0;
-        // No entry is being applied, so once the store has caught up, it stands exactly at
+        // No entry is being applied, so once the store has caught up, it is exactly at
         // `applied`. If the store has failed, taking the snapshot fails too.
         let _ = self.view.store().settled().await;
         SnapshotBuilder::new(&self.view, self.applied, self.membership.clone())
@@ -218,12 +221,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Entries that contradict the snapshot were cut off before. If a crash brought them back
         // after the snapshot was installed, the member could not start.
         self.durable.truncated().await?;
-        let _changing = self.view.changes.clone().lock_owned().await;
+
+        let _guard = self.view.changes.clone().lock_owned().await;
         let view = self.view.clone();
         let record_bytes_max = self.record_bytes_max;
         simulation::blocking(move || snapshot::install(&view, data, record_bytes_max))
             .await
             .map_err(io::Error::other)??;
+
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.unsaved_bytes = 0;

@@ -1,6 +1,5 @@
-//! Converts between the consensus library's values and our own encoding. The library's
-//! serialisation is never stored, because its layout may change with each version. Ours only gains
-//! fields.
+//! Converts between openraft's values and our own encoding. openraft's serialisation is never
+//! stored, because its layout may change with each version. Ours only gains fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -65,6 +64,7 @@ pub fn membership(message: internal::Membership) -> io::Result<Membership> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
+
     Membership::new(configs, nodes)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))
 }
@@ -88,6 +88,6 @@ pub fn position(message: &internal::LogPosition) -> LogId {
 }
 
 pub fn stored_membership(applied: &internal::Applied) -> io::Result<StoredMembership> {
-    let at = applied.membership_position.as_ref().map(position);
-    Ok(StoredMembership::new(at, membership(applied.membership.clone().unwrap_or_default())?))
+    let log_id = applied.membership_position.as_ref().map(position);
+    Ok(StoredMembership::new(log_id, membership(applied.membership.clone().unwrap_or_default())?))
 }

@@ -11,16 +11,16 @@ use super::{Options, StartError};
 const PURGE_AT_ONCE: u64 = 1_024;
 /// Maximum number of entries in one message to a peer. Their bytes are bounded too, in `log.rs`.
 const MESSAGE_ENTRIES_MAX: u64 = 4_096;
-/// Maximum time for installing a snapshot on a follower that has received all of it. The library
-/// asks `network.rs` to give up after three quarters of this.
+/// Maximum time for installing a snapshot on a follower that has received all of it. openraft asks
+/// `network.rs` to give up after three quarters of this.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of commits that wait for apply. openraft sends no heartbeats while this queue is
 /// full, so it is far larger than the number of proposals that a leader admits.
 const UNAPPLIED_COMMITS_MAX: u64 = 1 << 20;
 
-/// Translates etcd's two timeouts into the library's configuration.
+/// Translates etcd's two timeouts into openraft's configuration.
 ///
-/// A follower of the library that hears nothing waits for the leader's lease, which equals the
+/// An openraft follower that receives nothing waits for the leader's lease, which equals the
 /// maximum timeout, and then for a random time between minimum and maximum. The earliest election
 /// begins one election timeout after the next heartbeat was due, so a shorter pause of the leader
 /// causes none. The random part is a quarter of the timeout: two and a half round trips if the
@@ -30,14 +30,14 @@ pub fn config(options: &Options) -> Result<Arc<openraft::Config>, StartError> {
     let heartbeat_gap = options.heartbeat_ms * 5 / 4;
     let earliest = options.election_ms + heartbeat_gap;
     let spread = options.election_ms / 4;
-    let shortest = ((earliest - spread) / 2).max(heartbeat_gap + 1);
+    let timeout_min = ((earliest - spread) / 2).max(heartbeat_gap + 1);
 
     let config = openraft::Config {
         cluster_name: "tenure".into(),
         heartbeat_interval: options.heartbeat_ms,
         heartbeat_min_interval: None,
-        election_timeout_min: shortest,
-        election_timeout_max: shortest + spread,
+        election_timeout_min: timeout_min,
+        election_timeout_max: timeout_min + spread,
         enable_pre_vote: Some(options.pre_vote),
         // A restarted leader must be elected again: the state that it had applied was not yet
         // durable in the store.

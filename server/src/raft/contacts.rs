@@ -1,6 +1,5 @@
-//! The state of this member's contact with each other member, and of its own disks.
-//! The connections and `monitor.rs` share it without involving openraft's task, which may be waiting
-//! for the disk.
+//! The state of this member's contact with each other member, and of its own disks. The connections
+//! and `monitor.rs` share it without involving openraft's task, which may be waiting for the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +41,8 @@ pub struct Contact {
     pub link_error: String,
     /// Its last response to a heartbeat of this member.
     pub response: Option<HeartbeatResponse>,
-    /// The term, and the highest index that it has acknowledged to this member as that term's leader.
+    /// The term, and the highest index that it has acknowledged to this member as that term's
+    /// leader.
     pub acknowledged: (u64, u64),
 }
 

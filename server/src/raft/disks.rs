@@ -75,20 +75,20 @@ impl DiskSampler {
     /// Takes a sample, `elapsed_ms` after the previous one.
     pub fn sample(&mut self, elapsed_ms: u64, applied: u64) -> DiskReport {
         let previous = std::mem::replace(&mut self.log_write, self.wal.pending_write());
-        let log_waits = previous.is_some() && previous == self.log_write;
+        let log_pending = previous.is_some() && previous == self.log_write;
 
-        let store_waits = self.poll_store();
-        if !store_waits {
+        let store_pending = self.poll_store();
+        if !store_pending {
             self.store_write = self.view.upgrade().map(|view| (view.store().settled(), applied));
             self.poll_store();
         }
 
-        let advance = |waits: bool, wait_ms: &mut u64, peak_ms: &mut u64| {
-            *wait_ms = if waits { *wait_ms + elapsed_ms } else { 0 };
+        let advance = |is_pending: bool, wait_ms: &mut u64, peak_ms: &mut u64| {
+            *wait_ms = if is_pending { *wait_ms + elapsed_ms } else { 0 };
             *peak_ms = (*peak_ms - peak_ms.div_ceil(PEAK_DECAY)).max(*wait_ms);
         };
-        advance(log_waits, &mut self.report.log_wait_ms, &mut self.report.log_peak_ms);
-        advance(store_waits, &mut self.report.store_wait_ms, &mut self.report.store_peak_ms);
+        advance(log_pending, &mut self.report.log_wait_ms, &mut self.report.log_peak_ms);
+        advance(store_pending, &mut self.report.store_wait_ms, &mut self.report.store_peak_ms);
         self.report
     }
 

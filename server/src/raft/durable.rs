@@ -68,14 +68,16 @@ impl DurabilityRecorder {
     /// over.
     pub fn appended(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
         let recorder = self.clone();
-        let since = *self.truncations.lock();
+        let generation = *self.truncations.lock();
+
         move |written| {
             let truncations = recorder.truncations.lock();
             // After a truncation this index may belong to another entry, which a later completion
             // covers.
-            if written && *truncations != since {
+            if written && *truncations != generation {
                 return;
             }
+
             recorder.reached.send_if_modified(|reached| {
                 let next = match *reached {
                     DurableIndex::Index(index) if written => DurableIndex::Index(index.max(last)),
@@ -90,6 +92,7 @@ impl DurabilityRecorder {
     /// that is durable, or with `false` if it will not be.
     pub fn truncated(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
         self.truncating.send_modify(|count| *count += 1);
+
         let mut truncations = self.truncations.lock();
         *truncations += 1;
         self.reached.send_if_modified(|reached| match reached {
@@ -100,6 +103,7 @@ impl DurabilityRecorder {
             DurableIndex::Index(_) | DurableIndex::Broken => false,
         });
         drop(truncations);
+
         let recorder = self.clone();
         move |written| {
             if !written {
@@ -126,10 +130,11 @@ impl Durable {
             DurableIndex::Index(durable) => *durable >= index,
             DurableIndex::Broken => true,
         });
+
         match reached.await.map(|reached| *reached) {
             Ok(DurableIndex::Index(_)) => Ok(()),
             Ok(DurableIndex::Broken) | Err(_) => {
-                Err(io::Error::other(format!("the log broke before its entry {index} was durable")))
+                Err(io::Error::other(format!("the log failed before entry {index} was durable")))
             }
         }
     }
@@ -143,7 +148,7 @@ impl Durable {
         if settled && *self.reached.borrow() != DurableIndex::Broken {
             return Ok(());
         }
-        Err(io::Error::other("the log broke before a truncation was durable"))
+        Err(io::Error::other("the log failed before a truncation was durable"))
     }
 }
 
@@ -154,60 +159,70 @@ mod tests {
     use super::*;
 
     fn is_durable(durable: &Durable, index: u64) -> Option<bool> {
-        durable.clone().wait(index).now_or_never().map(|waited| waited.is_ok())
+        durable.clone().wait(index).now_or_never().map(|result| result.is_ok())
     }
 
     #[test]
-    fn an_entry_is_durable_once_its_write_or_a_later_one_is() {
+    fn entry_is_durable_after_its_write_completes() {
         let recorder = DurabilityRecorder::new(3, LeaderTerm::default());
         let durable = recorder.durable();
         let first = recorder.appended(5);
         let second = recorder.appended(6);
         assert_eq!((is_durable(&durable, 3), is_durable(&durable, 4)), (Some(true), None));
+
         first(true);
         assert_eq!((is_durable(&durable, 5), is_durable(&durable, 6)), (Some(true), None));
+
         second(true);
         assert_eq!(is_durable(&durable, 6), Some(true));
     }
 
     #[test]
-    fn what_was_written_before_a_truncation_says_nothing_of_what_came_after_it() {
+    fn write_from_before_a_truncation_is_ignored() {
         let recorder = DurabilityRecorder::new(3, LeaderTerm::default());
         let durable = recorder.durable();
         let old = recorder.appended(9);
         recorder.truncated(4)(true);
         let new = recorder.appended(8);
+
         old(true);
         assert_eq!(is_durable(&durable, 5), None);
+
         new(true);
         assert_eq!((is_durable(&durable, 8), is_durable(&durable, 9)), (Some(true), None));
+
         recorder.truncated(6)(true);
         assert_eq!((is_durable(&durable, 6), is_durable(&durable, 7)), (Some(true), None));
     }
 
     #[test]
-    fn a_truncation_is_waited_for_until_it_is_durable() {
+    fn truncated_waits_for_all_pending_truncations() {
         let recorder = DurabilityRecorder::new(9, LeaderTerm::default());
-        let is_truncated = || recorder.durable().truncated().now_or_never().map(|waited| waited.is_ok());
+        let is_truncated = || recorder.durable().truncated().now_or_never().map(|result| result.is_ok());
         assert_eq!(is_truncated(), Some(true));
+
         let first = recorder.truncated(7);
         let second = recorder.truncated(5);
         first(true);
         assert_eq!(is_truncated(), None);
+
         second(true);
         assert_eq!(is_truncated(), Some(true));
+
         recorder.truncated(3)(false);
         assert_eq!(is_truncated(), Some(false));
     }
 
     #[test]
-    fn a_broken_log_ends_the_wait_for_good() {
+    fn log_failure_is_permanent() {
         let recorder = DurabilityRecorder::new(3, LeaderTerm::default());
         let durable = recorder.durable();
         let failed = recorder.appended(4);
         let late = recorder.appended(5);
+
         failed(false);
         late(true);
+
         assert_eq!(is_durable(&durable, 4), Some(false));
         drop(recorder);
     }

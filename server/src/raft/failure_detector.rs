@@ -3,8 +3,8 @@
 //! When a process ends, its kernel closes its connections and refuses new ones. So a member whose
 //! stream from the leader has ended tries to connect to it, and a refusal means that the leader no
 //! longer runs. A paused leader still accepts connections, as does one behind a network that resets
-//! them, and a machine without power does not answer. The election timeout decides about these.
-//! A firewall that resets and rejects connections looks like an ended process, and a proxy hides one.
+//! them, and a machine without power does not respond. The election timeout decides about these. A
+//! firewall that resets and rejects connections looks like an ended process, and a proxy hides one.
 //! A leader that is restarted before the voters have tried to connect tells them so itself.
 //!
 //! Each voter grants an early vote only if it has been refused itself. So a leader that a majority
@@ -32,8 +32,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// Time in which the voters learn that the leader has ended, as a fraction of the election timeout.
 const SETTLED_AFTER: u32 = 100;
 /// The voters ask for votes one after another, so that they do not split them. This is the pause
-/// between two of them, as a fraction of the election timeout: one round trip, if the timeout is ten
-/// of them, as etcd advises.
+/// between two of them, as a fraction of the election timeout: one round trip, if the timeout is
+/// ten of them, as etcd advises.
 const TURN: u32 = 10;
 
 /// Handle to the task, which ends with the last handle or with consensus.
@@ -43,7 +43,7 @@ pub struct FailureDetector {
     resigned: mpsc::Sender<Vote>,
 }
 
-/// Has the leader checked when it is dropped.
+/// Triggers a check of the leader when it is dropped.
 pub struct WatchedStream(mpsc::Sender<()>);
 
 impl Drop for WatchedStream {
@@ -60,13 +60,13 @@ impl FailureDetector {
 
         tokio::spawn(async move {
             loop {
-                let ended = tokio::select! {
+                let leader_vote = tokio::select! {
                     biased;
                     vote = resignations.recv() => vote,
                     vote = ended_leader(&raft, &peers, &mut streams) => vote,
                 };
-                let Some(ended) = ended else { return };
-                if replace(&raft, &peers, ended, inbound.is_stalled()).await.is_err() {
+                let Some(leader_vote) = leader_vote else { return };
+                if replace(&raft, &peers, leader_vote, inbound.is_stalled()).await.is_err() {
                     return;
                 }
             }
@@ -104,7 +104,8 @@ pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<()
     Ok(())
 }
 
-/// Checks the leader each time a stream has ended, and returns its vote once it refuses connections.
+/// Checks the leader each time a stream has ended, and returns its vote once it refuses
+/// connections.
 async fn ended_leader(raft: &Raft, peers: &Peers, stream_ended: &mut mpsc::Receiver<()>) -> Option<Vote> {
     loop {
         stream_ended.recv().await?;
@@ -130,39 +131,48 @@ async fn has_ended(peers: &Peers, leader: u64) -> bool {
 
 /// Allows this member to vote for another leader, and asks for votes when its turn comes. Gives up
 /// after one election timeout, because an ordinary election begins then.
-async fn replace(raft: &Raft, peers: &Peers, ended: Vote, stalled: bool) -> Result<(), Fatal<TypeConfig>> {
-    if raft.metrics().borrow_watched().vote != ended {
+async fn replace(
+    raft: &Raft,
+    peers: &Peers,
+    leader_vote: Vote,
+    stalled: bool,
+) -> Result<(), Fatal<TypeConfig>> {
+    if raft.metrics().borrow_watched().vote != leader_vote {
         return Ok(());
     }
 
-    let leader = ended.leader_id.node_id;
+    let leader = leader_vote.leader_id.node_id;
     tracing::warn!(
         leader = %MemberId(leader), address = peers.urls(leader),
         "the leader's process has ended, or a firewall rejects connections to it: electing another"
     );
-    // The library forgets a leader's lease when the leader resigns. This tells it so in the
-    // leader's place, without a successor.
-    let resignation = TransferLeaderRequest::new(ended, leader, None);
+
+    // openraft forgets a leader's lease when the leader resigns. This tells it so in the leader's
+    // place, without a successor.
+    let resignation = TransferLeaderRequest::new(leader_vote, leader, None);
     // A refusal means that there is a new leader already.
     let _ = raft.handle_transfer_leader(resignation).await?;
+
     let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader).collect();
-    let Some(place) = voters.iter().position(|id| *id == peers.own().0 && !stalled) else { return Ok(()) };
-    let election = peers.answer_timeout();
-    let mut pause = election / SETTLED_AFTER + election / TURN * place as u32;
-    let asking = async {
-        while !is_replaced(raft, ended, pause).await {
+    let Some(rank) = voters.iter().position(|id| *id == peers.own().0 && !stalled) else { return Ok(()) };
+    let election_timeout = peers.answer_timeout();
+    let mut delay = election_timeout / SETTLED_AFTER + election_timeout / TURN * rank as u32;
+
+    let campaign = async {
+        while !is_replaced(raft, leader_vote, delay).await {
             raft.trigger().elect(true).await?;
-            pause = election / TURN * voters.len() as u32;
+            delay = election_timeout / TURN * voters.len() as u32;
         }
         Ok(())
     };
-    timeout(election, asking).await.unwrap_or(Ok(()))
+    timeout(election_timeout, campaign).await.unwrap_or(Ok(()))
 }
 
 /// Waits until this member has voted for or follows another leader. Returns false if that takes
-/// longer than `patience`.
-async fn is_replaced(raft: &Raft, ended: Vote, patience: Duration) -> bool {
-    let mut news = raft.server_metrics();
-    let replaced = async { while news.borrow_watched().vote == ended && news.changed().await.is_ok() {} };
-    timeout(patience, replaced).await.is_ok()
+/// longer than `max_wait`.
+async fn is_replaced(raft: &Raft, leader_vote: Vote, max_wait: Duration) -> bool {
+    let mut metrics = raft.server_metrics();
+    let replaced =
+        async { while metrics.borrow_watched().vote == leader_vote && metrics.changed().await.is_ok() {} };
+    timeout(max_wait, replaced).await.is_ok()
 }

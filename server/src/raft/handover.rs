@@ -1,5 +1,6 @@
 //! Decides whether a leader that still sends heartbeats should hand over, and to which voter. It
-//! does so only if another leader would do better, so load that slows all members causes no election.
+//! does so only if another leader would do better, so load that slows all members causes no
+//! election.
 
 use tenure_proto::internal::DiskReport;
 
@@ -37,10 +38,10 @@ impl Cluster {
         let wait_ms = disk.wait_ms(&self.disks);
         let is_better = |voter: &&Voter| match (voter.disks, disk) {
             (None, _) => wait_ms >= UNREPORTED_AFTER * disk.limit_ms(self.election_ms),
-            (Some(theirs), Disk::Log) => theirs.log_peak_ms <= wait_ms / BETTER_BY,
+            (Some(follower), Disk::Log) => follower.log_peak_ms <= wait_ms / BETTER_BY,
             // A follower that has not reached the write yet may take just as long for it.
-            (Some(theirs), Disk::Store) => {
-                theirs.store_peak_ms <= wait_ms / BETTER_BY && theirs.stored >= self.storing
+            (Some(follower), Disk::Store) => {
+                follower.store_peak_ms <= wait_ms / BETTER_BY && follower.stored >= self.storing
             }
         };
 
@@ -93,10 +94,10 @@ mod tests {
 
     #[test]
     fn successor_must_have_stored_the_same_entries_much_faster() {
-        let own = DiskReport { store_wait_ms: 5_000, ..DiskReport::default() };
+        let leader = DiskReport { store_wait_ms: 5_000, ..DiskReport::default() };
         for (stored, store_peak_ms, successor) in [(49, 0, None), (50, 4_000, None), (50, 100, Some(3))] {
-            let theirs = DiskReport { stored, store_peak_ms, ..DiskReport::default() };
-            assert_eq!(cluster(own, Some(theirs)).successor_for_disk(Disk::Store), successor);
+            let follower = DiskReport { stored, store_peak_ms, ..DiskReport::default() };
+            assert_eq!(cluster(leader, Some(follower)).successor_for_disk(Disk::Store), successor);
         }
     }
 

@@ -1,7 +1,7 @@
-//! The current leader, as far as this member knows, and whether it can still be reached. The
-//! library reports the leader, and the monitor whether it is silent. A leader that vanished
-//! remains the leader of its term until a quorum has elected another, and a member that is cut off
-//! never learns of that election.
+//! The current leader, as far as this member knows, and whether it can still be reached. openraft
+//! reports the leader, and the monitor whether it is silent. A leader that vanished remains the
+//! leader of its term until a quorum has elected another, and a member that is cut off never learns
+//! of that election.
 
 use std::sync::Weak;
 
@@ -29,7 +29,7 @@ pub struct Leadership {
     pub leader: Option<u64>,
     /// This member leads, elected by a quorum in this term.
     pub here: bool,
-    /// No leader is known, or it has been silent too long. On the leader: no quorum has answered
+    /// No leader is known, or it has been silent too long. On the leader: no quorum has responded
     /// for that long. Also set if this member cannot connect to the leader, or cannot follow it
     /// because its disk hangs.
     pub lost: bool,
@@ -50,10 +50,10 @@ impl Leadership {
     }
 }
 
-/// Tracks the library's reports of votes and leaders, and the time since the last one, until the
-/// library ends. Also adds the addresses of all members in the log to the address book, because
-/// this member may have to call a leader before it first hears from it. `view` supplies members'
-/// names for log messages and may be dropped earlier.
+/// Tracks openraft's reports of votes and leaders, and the time since the last one, until openraft
+/// ends. Also adds the addresses of all members in the log to the peer table, because this member
+/// may have to call a leader before it first hears from it. `view` supplies members' names for log
+/// messages and may be dropped earlier.
 pub fn follow(
     raft: Raft,
     peers: Peers,
@@ -61,17 +61,18 @@ pub fn follow(
     mut health: watch::Receiver<Health>,
     leaders: Leaders,
 ) -> watch::Receiver<Leadership> {
-    let (tell, leadership) = watch::channel(Leadership::default());
-    let election = peers.answer_timeout();
+    let (sender, leadership) = watch::channel(Leadership::default());
+    let election_timeout = peers.answer_timeout();
     let mut reporter = Reporter::default();
+
     tokio::spawn(async move {
-        let mut news = raft.server_metrics();
-        let mut looks_lost = 0;
+        let mut updates = raft.server_metrics();
+        let mut checks_without_leader = 0;
         // After a change, the health still describes the previous leader.
         let mut just_changed = false;
         let mut last_seen = None;
         loop {
-            let metrics = news.borrow_watched().clone();
+            let metrics = updates.borrow_watched().clone();
             for (id, peer) in
                 metrics.membership_config.membership().nodes().filter(|(id, _)| **id != metrics.id)
             {
@@ -85,38 +86,38 @@ pub fn follow(
             let leader = unsaved.map(|unsaved| unsaved.member).or(metrics.current_leader);
             let missing = leader.is_none() || silent && !just_changed;
             let lost = missing || left_behind && !just_changed;
-            let now = Leadership {
+            let current = Leadership {
                 term: unsaved.unwrap_or(saved).term,
                 leader,
                 here: metrics.state == ServerState::Leader && leader == Some(metrics.id),
                 lost,
-                long_lost: lost && looks_lost >= PATIENCE * LOOKS,
+                long_lost: lost && checks_without_leader >= PATIENCE * LOOKS,
             };
 
-            if now.leader.is_some() && now.leader_term() != last_seen {
-                last_seen = now.leader_term();
+            if current.leader.is_some() && current.leader_term() != last_seen {
+                last_seen = current.leader_term();
                 leaders.changes_seen.increment(1);
             }
-            tell.send_if_modified(|known| std::mem::replace(known, now) != now);
+            sender.send_if_modified(|previous| std::mem::replace(previous, current) != current);
             if !lost {
-                looks_lost = 0;
+                checks_without_leader = 0;
             }
 
             // The monitor logs why a member is left behind.
-            let long = looks_lost >= reporter.checks_before_warning();
-            if let Some(news) = reporter.news(Leadership { lost: missing, ..now }, long) {
-                news.log(&view);
+            let is_overdue = checks_without_leader >= reporter.checks_before_warning();
+            if let Some(event) = reporter.news(Leadership { lost: missing, ..current }, is_overdue) {
+                event.log(&view);
             }
 
             just_changed = false;
             tokio::select! {
                 biased;
-                changed = news.changed() => match changed {
+                changed = updates.changed() => match changed {
                     Ok(()) => just_changed = true,
                     Err(_) => return,
                 },
                 Ok(()) = health.changed() => {}
-                () = tokio::time::sleep(election / LOOKS) => looks_lost += 1,
+                () = tokio::time::sleep(election_timeout / LOOKS) => checks_without_leader += 1,
             }
         }
     });
@@ -147,14 +148,15 @@ impl Reporter {
         if self.last.is_some() { LOOKS } else { PATIENCE * LOOKS }
     }
 
-    /// Returns the event to log, if any. `long` says whether the leader has been missing long
+    /// Returns the event to log, if any. `is_overdue` says whether the leader has been missing long
     /// enough to report it.
-    fn news(&mut self, now: Leadership, long: bool) -> Option<LeadershipEvent> {
-        if now.lost {
-            let begins = long && !std::mem::replace(&mut self.lost, true);
-            return begins.then_some(LeadershipEvent::Lost(self.last));
+    fn news(&mut self, current: Leadership, is_overdue: bool) -> Option<LeadershipEvent> {
+        if current.lost {
+            let is_new_loss = is_overdue && !std::mem::replace(&mut self.lost, true);
+            return is_new_loss.then_some(LeadershipEvent::Lost(self.last));
         }
-        let leader_term = now.leader_term()?;
+
+        let leader_term = current.leader_term()?;
         let was_lost = std::mem::take(&mut self.lost);
         if self.last.replace(leader_term) != Some(leader_term) {
             return Some(LeadershipEvent::Elected(leader_term));
@@ -171,6 +173,7 @@ impl LeadershipEvent {
             machine.members().get(leader.member).map(|member| member.name.clone())
         };
         let name = |leader| name(leader).unwrap_or_default();
+
         match self {
             LeadershipEvent::Elected(leader) => {
                 let member = MemberId(leader.member);
@@ -208,12 +211,13 @@ mod tests {
     }
 
     #[test]
-    fn each_leader_and_each_lack_of_one_is_reported_once() {
+    fn each_election_and_leader_loss_is_reported_once() {
         let first = LeaderTerm { term: 1, member: 1 };
         let second = LeaderTerm { term: 3, member: 2 };
         let mut reporter = Reporter::default();
-        let mut told = Vec::new();
-        for (term, leader, lost, long) in [
+        let mut events = Vec::new();
+
+        for (term, leader, lost, is_overdue) in [
             (0, None, true, false),
             (1, Some(1), false, false),
             (1, Some(1), false, false),
@@ -227,23 +231,24 @@ mod tests {
             (3, Some(2), false, false),
             (3, Some(2), false, false),
         ] {
-            told.extend(reporter.news(leadership(term, leader, lost), long));
+            events.extend(reporter.news(leadership(term, leader, lost), is_overdue));
         }
+
         let expected = [
             LeadershipEvent::Elected(first),
             LeadershipEvent::Elected(second),
             LeadershipEvent::Lost(Some(second)),
             LeadershipEvent::Back(second),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(events, expected);
     }
 
     #[test]
-    fn a_member_that_never_finds_a_leader_says_so() {
+    fn missing_initial_leader_is_reported_once() {
         let mut reporter = Reporter::default();
-        let alone = leadership(1, None, true);
-        assert_eq!(reporter.news(alone, false), None);
-        assert_eq!(reporter.news(alone, true), Some(LeadershipEvent::Lost(None)));
-        assert_eq!(reporter.news(alone, true), None);
+        let leaderless = leadership(1, None, true);
+        assert_eq!(reporter.news(leaderless, false), None);
+        assert_eq!(reporter.news(leaderless, true), Some(LeadershipEvent::Lost(None)));
+        assert_eq!(reporter.news(leaderless, true), None);
     }
 }

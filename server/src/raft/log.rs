@@ -1,5 +1,5 @@
-//! The consensus library's log storage on our write-ahead log. Entries are readable when `append`
-//! returns, and durable when the log's own thread reports it. Votes go through the same queue.
+//! openraft's log storage on our write-ahead log. Entries are readable when `append` returns, and
+//! durable when the log's own thread reports it. Votes go through the same queue.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,8 +19,8 @@ use super::sole_voter::SoleVoter;
 use super::types::{Entry, LeaderTerm, LogId, TypeConfig, Vote};
 use crate::simulation;
 
-/// Maximum size of the entries that are read at once for a peer or for apply, in bytes. At least one
-/// entry is read.
+/// Maximum size of the entries that are read at once for a peer or for apply, in bytes. At least
+/// one entry is read.
 const READ_BYTES_MAX: u64 = 2 << 20;
 /// Maximum number of entries that are read at once for apply.
 const APPLY_ENTRIES_MAX: u64 = 4_096;
@@ -53,8 +53,8 @@ impl Log {
     }
 
     /// Wakes the log writer once the tasks that are ready now have run, so that their entries share
-    /// its fsync. Otherwise the first of many requests would get an fsync of its own, and the others
-    /// would wait for two.
+    /// its fsync. Otherwise the first of many requests would get an fsync of its own, and the
+    /// others would wait for two.
     ///
     /// A leader's followers write the entries too, and their disks finish last. So the tasks that
     /// send the entries to them run first.
@@ -109,7 +109,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let Range { start, end } = indexes(&range);
         let first = log.wal.state().last_purged.map_or(start, |purged| start.max(purged.index + 1));
 
-        let parts = stream::try_unfold(first, move |next| async move {
+        let batches = stream::try_unfold(first, move |next| async move {
             if next >= end {
                 return io::Result::Ok(None);
             }
@@ -117,12 +117,12 @@ impl RaftLogReader<TypeConfig> for Log {
                 tokio::task::yield_now().await;
             }
 
-            let part = next..end.min(next.saturating_add(APPLY_ENTRIES_MAX));
-            let entries = log.read(part, READ_BYTES_MAX).await?;
+            let batch = next..end.min(next.saturating_add(APPLY_ENTRIES_MAX));
+            let entries = log.read(batch, READ_BYTES_MAX).await?;
             let next = entries.last().map(|last| last.log_id.index + 1);
             Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
         });
-        parts.try_flatten()
+        batches.try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -156,6 +156,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             let _ = done.send(outcome);
         });
         durable.await.map_err(|_| io::Error::other("the log was closed while a vote was being saved"))??;
+
         self.recorder.voted(LeaderTerm { term: vote.leader_id.term, member: vote.leader_id.node_id });
         Ok(())
     }
@@ -182,15 +183,17 @@ impl RaftLogStorage<TypeConfig> for Log {
             (codec::disk_id(&entry.log_id), codec::entry_bytes(&entry))
         };
         let entries: Vec<_> = entries.into_iter().map(encode).collect();
+
         let leads_others = entries.last().is_some_and(|(last, _)| self.sole_voter.leads_others(last.node));
-        let note = entries.last().map(|(last, _)| self.recorder.appended(last.index));
-        let asleep = self.wal.append_quietly(entries, move |outcome| {
-            if let Some(note) = note {
-                note(outcome.is_ok());
+        let on_durable = entries.last().map(|(last, _)| self.recorder.appended(last.index));
+        let writer_idle = self.wal.append_quietly(entries, move |outcome| {
+            if let Some(on_durable) = on_durable {
+                on_durable(outcome.is_ok());
             }
             callback.io_completed(outcome);
         });
-        if asleep {
+
+        if writer_idle {
             self.wake_writer(leads_others);
         }
         Ok(())
@@ -200,11 +203,11 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.guard.check_truncation(last.map_or(0, |id| id.index))?;
 
         self.sole_voter.end();
-        let note = self.recorder.truncated(last.map_or(0, |id| id.index));
+        let on_durable = self.recorder.truncated(last.map_or(0, |id| id.index));
         self.wal.truncate_after(last.map(|id| id.index));
         // The log completes its operations in order, so this empty append reports when the
         // truncation is durable.
-        self.wal.append(Vec::new(), move |outcome| note(outcome.is_ok()));
+        self.wal.append(Vec::new(), move |outcome| on_durable(outcome.is_ok()));
         Ok(())
     }
 
@@ -255,8 +258,8 @@ mod tests {
         assert!(!log.wal.locate(1..2, READ_BYTES_MAX).is_in_memory());
 
         let indexes = log.entries_stream(1..7).await.map(|entry| entry.unwrap().log_id.index);
-        let parts: Vec<_> = indexes.ready_chunks(256).collect().await;
-        assert_eq!(parts, [[1, 2], [3, 4], [5, 6]]);
+        let batches: Vec<_> = indexes.ready_chunks(256).collect().await;
+        assert_eq!(batches, [[1, 2], [3, 4], [5, 6]]);
     }
 
     #[tokio::test]

@@ -40,7 +40,7 @@ impl LogGuard {
     /// Returns whether this member has granted no later vote. The log knows a vote before any
     /// candidate can count it.
     pub fn is_current(&self, vote: &Vote) -> bool {
-        self.wal.vote().is_none_or(|own| codec::vote(own).leader_id <= vote.leader_id)
+        self.wal.vote().is_none_or(|local| codec::vote(local).leader_id <= vote.leader_id)
     }
 
     /// Checks that the log still has an entry that this member acknowledged to the current leader.
@@ -82,7 +82,7 @@ impl LogGuard {
 
     /// Entry 0 is exempt: each founder writes it under its own id.
     fn differs(&self, entry: &LogId) -> bool {
-        entry.index > 0 && self.wal.id(entry.index).is_some_and(|own| own != codec::disk_id(entry))
+        entry.index > 0 && self.wal.id(entry.index).is_some_and(|local| local != codec::disk_id(entry))
     }
 
     fn diverged(&self, index: u64) -> io::Error {

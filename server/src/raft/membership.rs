@@ -4,7 +4,7 @@
 //!
 //! Adding or removing a single voter needs no joint majorities: any majority before and any
 //! majority after the change have a member in common. (Raft dissertation, 4.1. The leader must have
-//! committed an entry of its own term first, which the library checks.)
+//! committed an entry of its own term first, which openraft checks.)
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl Roster {
 pub struct Follower {
     /// Index up to which the member's log is known to match the leader's.
     pub matched: u64,
-    /// Time since the last message that the member has answered was sent. `None` if it never
+    /// Time since the last message that the member has acknowledged was sent. `None` if it never
     /// answered this leader. A member whose disk is stalled counts as silent since the stall began.
     pub heard: Option<Duration>,
 }
@@ -84,7 +84,7 @@ pub enum ChangeError {
     /// the roster again.
     Again,
     Unavailable(Unavailable),
-    /// The library rejects the change, and a retry would not help. Holds the library's message.
+    /// openraft rejects the change, and a retry would not help. Holds openraft's message.
     Impossible(String),
 }
 
@@ -96,6 +96,7 @@ impl Consensus {
             let Peer { peer_urls, voter_wanted } = peer.clone();
             (*id, Participant { peer_urls, votes: voters.contains(id), voter_wanted })
         };
+
         Roster { participants: stored.membership().nodes().map(participant).collect(), at: *stored.log_id() }
     }
 
@@ -103,14 +104,22 @@ impl Consensus {
     pub fn followers(&self) -> Option<BTreeMap<u64, Follower>> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let matched = metrics.replication?;
-        let heard = metrics.heartbeat?;
+        let heartbeats = metrics.heartbeat?;
         let election_ms = self.peers.answer_timeout().as_millis() as u64;
+
         let follower = |(id, matched): (u64, Option<LogId>)| {
-            let disks = self.contacts.lock().member(id).response.and_then(|it| it.disks).unwrap_or_default();
+            let disks = self
+                .contacts
+                .lock()
+                .member(id)
+                .response
+                .and_then(|response| response.disks)
+                .unwrap_or_default();
             let stalled_ms = Disk::stalled(&disks, election_ms).map_or(0, |disk| disk.wait_ms(&disks));
-            let heard = heard.get(&id).copied().flatten();
-            let heard = heard.map(|at| at.elapsed().max(Duration::from_millis(stalled_ms)));
-            (id, Follower { matched: matched.map_or(0, |id| id.index), heard })
+            let last_contact = heartbeats.get(&id).copied().flatten();
+            let last_contact =
+                last_contact.map(|sent_at| sent_at.elapsed().max(Duration::from_millis(stalled_ms)));
+            (id, Follower { matched: matched.map_or(0, |id| id.index), heard: last_contact })
         };
         Some(matched.into_iter().filter(|(id, _)| *id != metrics.id).map(follower).collect())
     }
@@ -118,20 +127,22 @@ impl Consensus {
     /// Makes one change to the roster and returns the index of its entry, once the entry is applied
     /// here. Only the leader can do this.
     pub async fn change(&self, roster: &Roster, change: Change) -> Result<u64, ChangeError> {
-        let based_on = [Precondition::LastMembershipLogId { last_membership_log_id: roster.at }];
+        let precondition = [Precondition::LastMembershipLogId { last_membership_log_id: roster.at }];
         let written = match change {
-            // The library accepts new addresses of a known member only in this way. It does not
-            // change the set of voters.
+            // openraft accepts new addresses of a known member only in this way. It does not change
+            // the set of voters.
             Change::Move { id, peer_urls } => {
-                let voter_wanted = roster.participants.get(&id).is_some_and(|known| known.voter_wanted);
-                let moved = ChangeMembers::SetNodes([(id, Peer { peer_urls, voter_wanted })].into());
-                self.raft.change_membership_if(moved, true, based_on).boxed().await
+                let voter_wanted =
+                    roster.participants.get(&id).is_some_and(|participant| participant.voter_wanted);
+                let update = ChangeMembers::SetNodes([(id, Peer { peer_urls, voter_wanted })].into());
+                self.raft.change_membership_if(update, true, precondition).boxed().await
             }
             change => {
-                let next = next(roster, change).map_err(ChangeError::Impossible)?;
-                self.raft.append_membership(next, EntryPayload::Blank, based_on).boxed().await
+                let membership = next(roster, change).map_err(ChangeError::Impossible)?;
+                self.raft.append_membership(membership, EntryPayload::Blank, precondition).boxed().await
             }
         };
+
         written.map(|written| written.log_id.index).map_err(refused)
     }
 }
@@ -143,6 +154,7 @@ fn next(roster: &Roster, change: Change) -> Result<Membership, String> {
     for (id, Participant { peer_urls, voter_wanted, .. }) in roster.participants.clone() {
         peers.insert(id, Peer { peer_urls, voter_wanted });
     }
+
     match change {
         Change::Add { id, peer_urls, voter_wanted } => {
             peers.insert(id, Peer { peer_urls, voter_wanted });
@@ -154,8 +166,9 @@ fn next(roster: &Roster, change: Change) -> Result<Membership, String> {
             voters.remove(&id);
             peers.remove(&id);
         }
-        Change::Move { .. } => return Err("addresses are changed in another way".into()),
+        Change::Move { .. } => return Err("peer URLs must be changed with SetNodes".into()),
     }
+
     Membership::new(vec![voters], peers).map_err(|error| error.to_string())
 }
 

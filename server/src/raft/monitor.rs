@@ -1,6 +1,6 @@
-//! Detects failures that leave a member running: stalled disks, and links that work in one direction
-//! only. It publishes the member's [`Health`], keeps a stalled member from campaigning, and makes a
-//! leader hand over.
+//! Detects failures that leave a member running: stalled disks, and links that work in one
+//! direction only. It publishes the member's [`Health`], keeps a stalled member from campaigning,
+//! and makes a leader hand over.
 //!
 //! Durations are counted in ticks of this task, so a process that was paused first gets the time to
 //! read what has arrived. The task never waits for openraft, which may be waiting for the disk.
@@ -136,17 +136,18 @@ impl Monitor {
         let contacts = self.parts.contacts.clone();
         let mut table = contacts.lock();
         table.disks = disks;
-        let own = LeaderTerm { term: metrics.current_term, member: metrics.id };
-        let leads = metrics.state == ServerState::Leader && table.leader <= own;
-        self.advance(&mut table, &metrics, leads);
+        let local = LeaderTerm { term: metrics.current_term, member: metrics.id };
+        let is_leader = metrics.state == ServerState::Leader && table.leader <= local;
+        self.advance(&mut table, &metrics, is_leader);
 
         let silent_ticks = table.silent_ms / self.tick_ms;
         let overdue = silent_ticks.checked_sub(SILENT_TICKS);
-        let muted = leads && overdue.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
-        table.muted = muted.then_some(own.term);
+        let muted = is_leader && overdue.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
+        table.muted = muted.then_some(local.term);
         self.parts.raft.runtime_config().elect(self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS);
 
-        let cluster_problem = if leads { self.lead(&mut table, &metrics) } else { self.follow(&mut table) };
+        let cluster_problem =
+            if is_leader { self.lead(&mut table, &metrics) } else { self.follow(&mut table) };
         let unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
         self.parts.meters.unreachable.set(u8::from(unreachable));
 
@@ -164,7 +165,7 @@ impl Monitor {
             left_behind: unreachable || hung_disk.is_some() && behind,
             unsaved_leader: (self.stalled == Some(Disk::Log)).then_some(table.leader),
         };
-        self.health.send_if_modified(|known| std::mem::replace(known, health) != health);
+        self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
     }
 
     fn report_disks(&mut self, disks: &DiskReport) {
@@ -184,12 +185,12 @@ impl Monitor {
     }
 
     /// Adds one tick to the ages of all messages.
-    fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, leads: bool) {
+    fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, is_leader: bool) {
         let membership = metrics.membership_config.membership();
         let elected = self.vote.replace(metrics.vote) != Some(metrics.vote) && metrics.vote.committed;
         let quorum_acked = metrics.last_quorum_acked.map(|at| *at);
         let acked = std::mem::replace(&mut self.quorum_acked, quorum_acked) != quorum_acked;
-        let has_quorum = leads && (acked || membership.voter_ids().eq([metrics.id]));
+        let has_quorum = is_leader && (acked || membership.voter_ids().eq([metrics.id]));
         table.silent_ms = if elected || has_quorum { 0 } else { table.silent_ms + self.tick_ms };
 
         table.members.retain(|id, contact| contact.links > 0 || membership.get_node(id).is_some());
@@ -211,14 +212,14 @@ impl Monitor {
     /// Checks that this member can connect to the leader whose heartbeats it receives.
     fn follow(&mut self, table: &mut ContactTable) -> Option<Problem> {
         let leader = table.leader.member;
-        let heard = leader != 0 && table.silent_ms <= FRESH_TICKS * self.tick_ms;
-        if heard {
+        let has_contact = leader != 0 && table.silent_ms <= FRESH_TICKS * self.tick_ms;
+        if has_contact {
             self.retry_ticks = 0;
         }
 
         let contact = table.member(leader);
         contact.unlinked_ms =
-            if heard && contact.links == 0 { contact.unlinked_ms + self.tick_ms } else { 0 };
+            if has_contact && contact.links == 0 { contact.unlinked_ms + self.tick_ms } else { 0 };
         let unreachable = contact.unlinked_ms >= UNREACHABLE_TICKS * self.tick_ms;
 
         // Logged earlier, so that the log has the cause even if the leader hands over in time.
@@ -272,7 +273,7 @@ impl Monitor {
     /// Checks a voter's link to this leader. Returns `None` if it does not respond to heartbeats.
     fn voter(&mut self, table: &mut ContactTable, metrics: &Metrics, id: u64) -> Option<Voter> {
         let contact = table.member(id);
-        let Some(response) = contact.response.filter(|it| it.age_ms <= FRESH_TICKS * self.tick_ms) else {
+        let Some(response) = contact.response.filter(|last| last.age_ms <= FRESH_TICKS * self.tick_ms) else {
             contact.unlinked_ms = 0;
             return None;
         };
@@ -286,9 +287,9 @@ impl Monitor {
         let disconnected = contact.unlinked_ms > allowed_ms;
 
         if disconnected && self.unlinked.insert(id) {
-            let own = metrics.membership_config.membership().get_node(&metrics.id);
+            let local = metrics.membership_config.membership().get_node(&metrics.id);
             tracing::warn!(
-                member = %MemberId(id), address = own.map(|own| own.peer_urls.join(",")),
+                member = %MemberId(id), address = local.map(|local| local.peer_urls.join(",")),
                 "a follower responds to heartbeats but cannot connect to this member's address; check firewalls and DNS"
             );
         } else if contact.links > 0 {
@@ -301,7 +302,8 @@ impl Monitor {
 }
 
 /// Transfers the leadership of `term`, and steps down unless a later term begins within `timeout`.
-/// openraft would wait for ever if no other member can reach this one, even if they elect no leader.
+/// openraft would wait for ever if no other member can reach this one, even if they elect no
+/// leader.
 async fn hand_over(raft: Raft, term: u64, successor: u64, timeout: Duration) -> Option<()> {
     raft.trigger().transfer_leader(successor).await.ok()?;
     tokio::time::sleep(timeout).await;

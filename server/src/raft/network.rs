@@ -1,6 +1,6 @@
-//! The consensus library's calls to other members, over gRPC. Entries go through one long-lived
-//! stream for each follower, with as many messages in flight as its connection allows. Heartbeats
-//! and vote requests have a connection of their own. `network/service.rs` is the receiving side.
+//! openraft's calls to other members, over gRPC. Entries go through one long-lived stream for each
+//! follower, with as many messages in flight as its connection allows. Heartbeats and vote requests
+//! have a connection of their own. `network/service.rs` is the receiving side.
 //!
 //! The memory held for a peer that does not read is bounded by its connection's window and one
 //! message. If a peer falls silent, the connection itself fails (`peers.rs`), which ends its
@@ -60,13 +60,13 @@ const HEARTBEATS: &str = "tenure-heartbeats";
 /// First pause after a peer could not be reached. Each further pause is twice as long, up to one
 /// election timeout.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Pause between two pieces of a snapshot, as a multiple of the time that the last piece took.
+/// Pause between two chunks of a snapshot, as a multiple of the time that the last chunk took.
 const RESTS: u32 = 1;
-/// Maximum pause between two pieces of a snapshot.
+/// Maximum pause between two chunks of a snapshot.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// Number of a snapshot's pieces that are read ahead.
+/// Number of a snapshot's chunks that are read ahead.
 const PIECES_MAX: usize = 2;
-/// Maximum time that a follower may take for one piece of a snapshot. Its disk may be busy with the
+/// Maximum time that a follower may take for one chunk of a snapshot. Its disk may be busy with the
 /// last one.
 const STALL: Duration = Duration::from_secs(60);
 
@@ -144,12 +144,12 @@ impl Connection {
         let channel = self
             .peers
             .channel(self.target, lane)
-            .ok_or_else(|| self.unreachable("its address is not known"))?;
+            .ok_or_else(|| self.unreachable("its address is unknown"))?;
         Ok(ReplicationClient::new(channel))
     }
 
-    fn unreachable(&self, why: impl std::fmt::Display) -> Unreachable<TypeConfig> {
-        Unreachable::from_string(format!("member {:x} cannot be reached: {why}", self.target))
+    fn unreachable(&self, reason: impl std::fmt::Display) -> Unreachable<TypeConfig> {
+        Unreachable::from_string(format!("member {:x} cannot be reached: {reason}", self.target))
     }
 
     /// Converts an error status from the peer or from the connection, which may also say that this
@@ -168,11 +168,11 @@ impl Connection {
             tonic::Request<T>,
         ) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, RPCError<TypeConfig>> {
-        let asked = call(self.client(Lane::Control)?, self.peers.address(self.target, message));
-        match tokio::time::timeout(self.peers.answer_timeout(), asked).await {
+        let pending = call(self.client(Lane::Control)?, self.peers.address(self.target, message));
+        match tokio::time::timeout(self.peers.answer_timeout(), pending).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.refused(&status).into()),
-            Err(_) => Err(self.unreachable("it does not answer in time").into()),
+            Err(_) => Err(self.unreachable("the request timed out").into()),
         }
     }
 
@@ -180,14 +180,13 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // The library implements its pause after a failure in this stream. Connecting before the
-        // first request would skip that pause.
+        // openraft implements its pause after a failure in this stream. Connecting before the first
+        // request would skip that pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         let term = first.vote.leader_id.term;
-        // The library shares state between this stream and the next one. So when the responses are
-        // dropped, the stream of requests must end, even if the connection still holds it.
+
         let in_flight = Arc::new(EntriesInFlight::new(self.heartbeats.answers.clone(), self.target));
-        let sending = {
+        let track = {
             let in_flight = in_flight.clone();
             move |request: AppendEntriesRequest<TypeConfig>| {
                 if let Some(last) = request.entries.last() {
@@ -196,40 +195,45 @@ impl Connection {
                 request
             }
         };
-        let first = stream::iter([message::append_request(sending(first))]);
-        let rest = input.map(move |request| message::next_append_request(sending(request)));
-        let (requests, end) = stream::abortable(first.chain(rest));
-        let end = EndOnDrop(end);
+        let first = stream::iter([message::append_request(track(first))]);
+        let rest = input.map(move |request| message::next_append_request(track(request)));
+
+        // openraft shares state between this stream and the next one. So when the responses are
+        // dropped, the stream of requests must end, even if the connection still holds it.
+        let (requests, abort) = stream::abortable(first.chain(rest));
+        let abort = EndOnDrop(abort);
+
         let requests = self.peers.address(self.target, requests);
         let mut client = self.client(Lane::Entries)?;
-        let begun = tokio::time::timeout(self.peers.answer_timeout(), client.append(requests));
-        let answers = match begun.await {
-            Ok(Ok(answers)) => answers.into_inner(),
+        let call = tokio::time::timeout(self.peers.answer_timeout(), client.append(requests));
+        let responses = match call.await {
+            Ok(Ok(responses)) => responses.into_inner(),
             Ok(Err(status)) => return Err(self.refused(&status).into()),
-            Err(_) => return Err(self.unreachable("it does not answer in time").into()),
+            Err(_) => return Err(self.unreachable("the request timed out").into()),
         };
+
         let target = self.target;
         let contacts = self.heartbeats.contacts.clone();
-        let answers = answers.map(move |answer| {
-            let _requests = &end;
-            let answer = answer.map_err(|status| lost(target, status.message()))?;
-            let answer = message::take_append_response(answer).map_err(|error| lost(target, error))?;
-            match &answer {
+        let responses = responses.map(move |response| {
+            let _guard = &abort;
+            let response = response.map_err(|status| lost(target, status.message()))?;
+            let response = message::take_append_response(response).map_err(|error| lost(target, error))?;
+            match &response {
                 Ok(Some(durable)) => {
                     in_flight.durable(durable.index);
                     contacts.lock().acknowledge(target, term, durable.index);
                 }
                 // openraft would repeat the request without a pause, for ever.
-                Err(StreamAppendError::Conflict(at))
-                    if contacts.lock().has_acknowledged(target, term, at.index) =>
+                Err(StreamAppendError::Conflict(log_id))
+                    if contacts.lock().has_acknowledged(target, term, log_id.index) =>
                 {
                     return Err(lost(target, "it has lost acknowledged entries"));
                 }
                 _ => {}
             }
-            Ok(answer)
+            Ok(response)
         });
-        Ok(answers.boxed())
+        Ok(responses.boxed())
     }
 }
 
@@ -237,18 +241,19 @@ impl Connection {
     /// Logs once that heartbeats have not been answered for an election timeout, and once that they
     /// are answered again.
     fn note(&mut self, failure: Option<&RPCError<TypeConfig>>) {
-        let Some(why) = failure else {
+        let Some(error) = failure else {
             if std::mem::take(&mut self.silence).logged {
-                tracing::info!(member = %MemberId(self.target), "the member answers again");
+                tracing::info!(member = %MemberId(self.target), "the connection to a member is restored");
             }
             return;
         };
+
         self.meter.silent();
         let since = *self.silence.since.get_or_insert_with(Instant::now);
         if !self.silence.logged && since.elapsed() >= self.peers.answer_timeout() {
             self.silence.logged = true;
             let address = self.peers.urls(self.target);
-            tracing::warn!(member = %MemberId(self.target), address, %why, "lost the connection to a member");
+            tracing::warn!(member = %MemberId(self.target), address, why = %error, "lost the connection to a member");
         }
     }
 }
@@ -265,8 +270,8 @@ pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
 }
 
 /// Returns the error for a stream of entries that worked and then broke.
-fn lost(target: u64, why: impl std::fmt::Display) -> RPCError<TypeConfig> {
-    Unreachable::from_string(format!("the stream of entries to member {target:x} ended: {why}")).into()
+fn lost(target: u64, reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
+    Unreachable::from_string(format!("the stream of entries to member {target:x} ended: {reason}")).into()
 }
 
 type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
@@ -331,9 +336,9 @@ impl Connection {
     async fn ballot(
         &self,
         request: &VoteRequest<TypeConfig>,
-        pre: bool,
+        is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let message = message::ballot_request(request, pre);
+        let message = message::ballot_request(request, is_pre_vote);
         let response = self.ask(message, async |mut client, request| client.ballot(request).await).await?;
         message::take_ballot_response(response).map_err(|error| self.unreachable(error).into())
     }
@@ -353,9 +358,9 @@ impl NetTransferLeader<TypeConfig> for Connection {
 
 impl NetBackoff<TypeConfig> for Connection {
     fn backoff(&self) -> Option<Backoff> {
-        let longest = self.peers.answer_timeout().max(PAUSE_MIN);
-        let pauses = std::iter::successors(Some(PAUSE_MIN), move |pause| Some((*pause * 2).min(longest)));
-        Some(Backoff::new(pauses))
+        let backoff_max = self.peers.answer_timeout().max(PAUSE_MIN);
+        let delays = std::iter::successors(Some(PAUSE_MIN), move |delay| Some((*delay * 2).min(backoff_max)));
+        Some(Backoff::new(delays))
     }
 }
 
@@ -369,76 +374,82 @@ impl NetSnapshot<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let Data::Kept(kept) = snapshot.snapshot else {
-            return Err(self.unreachable("a snapshot that was received cannot be passed on").into());
+        let Data::Kept(local) = snapshot.snapshot else {
+            return Err(self.unreachable("a received snapshot cannot be forwarded").into());
         };
+
         let _sending = self.outgoing.begin();
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = self.send(vote, kept, option.soft_ttl()) => Ok(sent?),
+            sent = self.send(vote, local, option.soft_ttl()) => Ok(sent?),
         }
     }
 }
 
 impl Connection {
-    /// Sends a snapshot. `patience` is the time that the peer may take once it has received all of
-    /// it.
+    /// Sends a snapshot. `install_timeout` is the time that the peer may take once it has received
+    /// all of it.
     async fn send(
         &self,
         vote: Vote,
         snapshot: StoreSnapshot,
-        patience: Duration,
+        install_timeout: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
-        let cutter = SnapshotSplitter::new(&snapshot, message::vote_message(&vote))
+        let splitter = SnapshotSplitter::new(&snapshot, message::vote_message(&vote))
             .map_err(|error| self.unreachable(error))?;
         let background = Background::start("snapshot-send").map_err(|error| self.unreachable(error))?;
-        let (pieces, sent) = mpsc::channel(PIECES_MAX);
+        let (chunks, receiver) = mpsc::channel(PIECES_MAX);
+
         let mut client = self.client(Lane::Snapshot)?;
-        let mut call = pin!(client.install(self.peers.address(self.target, ReceiverStream::new(sent))));
-        let early = tokio::select! {
+        let mut call = pin!(client.install(self.peers.address(self.target, ReceiverStream::new(receiver))));
+        // The peer may respond before it has received everything, for example with a later vote.
+        let early_response = tokio::select! {
             biased;
-            answer = &mut call => Some(answer),
-            fed = feed(cutter, pieces, background) => {
-                fed.map_err(|error| self.unreachable(error))?;
+            response = &mut call => Some(response),
+            result = feed(splitter, chunks, background) => {
+                result.map_err(|error| self.unreachable(error))?;
                 None
             }
         };
-        let answer = match early {
-            Some(answer) => answer,
-            None => tokio::time::timeout(patience, call)
+        let response = match early_response {
+            Some(response) => response,
+            None => tokio::time::timeout(install_timeout, call)
                 .await
-                .map_err(|_| self.unreachable("it takes too long with a snapshot"))?,
+                .map_err(|_| self.unreachable("the snapshot installation timed out"))?,
         };
-        let receipt = answer.map_err(|status| self.refused(&status))?.into_inner();
+
+        let receipt = response.map_err(|status| self.refused(&status))?.into_inner();
         let vote = message::vote(receipt.vote).map_err(|error| self.unreachable(error))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
 
-/// Reads a snapshot piece by piece in a background thread and pauses after each. Reads and pauses
+/// Reads a snapshot chunk by chunk in a background thread and pauses after each. Reads and pauses
 /// both take longer when the member is busy, so that sending a snapshot hardly slows down other
 /// requests.
 async fn feed(
-    mut cutter: SnapshotSplitter,
-    pieces: mpsc::Sender<SnapshotPiece>,
+    mut splitter: SnapshotSplitter,
+    chunks: mpsc::Sender<SnapshotPiece>,
     background: Background,
 ) -> io::Result<()> {
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let read = background.work(move || {
-            let piece = cutter.piece();
-            (cutter, piece)
+            let chunk = splitter.piece();
+            (splitter, chunk)
         });
-        let (read, piece) = read.await.map_err(io::Error::other)?;
-        let Some(piece) = piece? else { return Ok(()) };
-        cutter = read;
-        match tokio::time::timeout(STALL, pieces.send(piece)).await {
+        let chunk;
+        (splitter, chunk) = read.await.map_err(io::Error::other)?;
+        let Some(chunk) = chunk? else { return Ok(()) };
+
+        match tokio::time::timeout(STALL, chunks.send(chunk)).await {
             Ok(Ok(())) => {}
             // The call has ended, and its result says why.
             Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err(io::Error::other("it has stopped taking a snapshot's pieces")),
+            Err(_) => return Err(io::Error::other("timed out sending a snapshot chunk")),
         }
-        tokio::time::sleep((began.elapsed() * RESTS).min(REST_MAX)).await;
+
+        tokio::time::sleep((started.elapsed() * RESTS).min(REST_MAX)).await;
     }
 }

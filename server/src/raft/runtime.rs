@@ -1,5 +1,5 @@
-//! The consensus library's async runtime: tokio, except for two things. Election timeouts use
-//! random numbers that a simulation can control, and calls to peers may take longer.
+//! openraft's async runtime: tokio, except for two things. Election timeouts use random numbers
+//! that a simulation can control, and calls to peers may take longer.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use openraft::impls::TokioRuntime;
 
 use crate::ids::ThreadDice;
 
-/// The library would end a heartbeat after one heartbeat interval and a vote request after a part
-/// of the election timeout, which is too early if members are far apart. `network.rs` limits each
-/// call to one election timeout, so the library's own limit is raised above the longest
-/// configurable election timeout.
+/// openraft would end a heartbeat after one heartbeat interval and a vote request after a part of
+/// the election timeout, which is too early if members are far apart. `network.rs` limits each call
+/// to one election timeout, so openraft's own limit is raised above the longest configurable
+/// election timeout.
 const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]

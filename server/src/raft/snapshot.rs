@@ -86,6 +86,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             .await
             .map_err(io::Error::other)?
             .map_err(io::Error::other)?;
+
         let snapshot = self.snapshot.clone().map_err(io::Error::other)?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: Data::Kept(snapshot) })
     }
@@ -126,11 +127,11 @@ impl StateLoader {
         Ok(StateLoader { installer, load, applied: applied.encode_to_vec().into() })
     }
 
-    pub fn record(&mut self, place: Place, bytes: Bytes) -> io::Result<()> {
-        // Copied, because the bytes are part of a larger piece, which would otherwise stay in
+    pub fn record(&mut self, record_id: Place, bytes: Bytes) -> io::Result<()> {
+        // Copied, because the bytes are part of a larger chunk, which would otherwise stay in
         // memory.
-        self.load.record(place, Bytes::copy_from_slice(&bytes)).map_err(io::Error::other)?;
-        self.installer.record(place, bytes).map_err(io::Error::other)
+        self.load.record(record_id, Bytes::copy_from_slice(&bytes)).map_err(io::Error::other)?;
+        self.installer.record(record_id, bytes).map_err(io::Error::other)
     }
 
     pub fn pair(&mut self, key: Bytes, value: Bytes) -> io::Result<()> {
@@ -146,16 +147,18 @@ impl StateLoader {
     fn copy(view: &View, snapshot: &StoreSnapshot, record_bytes_max: usize) -> io::Result<ReceivedState> {
         let applied = snapshot.applied().cloned().unwrap_or_default();
         let applied = internal::Applied::decode(applied).map_err(io::Error::other)?;
-        let mut filling = StateLoader::begin(view, applied, record_bytes_max)?;
+        let mut loader = StateLoader::begin(view, applied, record_bytes_max)?;
+
         for record in snapshot.records() {
-            let (place, bytes) = record.map_err(io::Error::other)?;
-            filling.record(place, bytes)?;
+            let (record_id, bytes) = record.map_err(io::Error::other)?;
+            loader.record(record_id, bytes)?;
         }
         for pair in snapshot.meta() {
             let (key, value) = pair.map_err(io::Error::other)?;
-            filling.pair(key, value)?;
+            loader.pair(key, value)?;
         }
-        filling.finish()
+
+        loader.finish()
     }
 }
 
@@ -166,6 +169,7 @@ pub fn install(view: &View, data: Data, record_bytes_max: usize) -> io::Result<(
         Data::Received(received) => *received,
         Data::Kept(snapshot) => StateLoader::copy(view, &snapshot, record_bytes_max)?,
     };
+
     // The lock ensures that readers find the machine and the store of the same state.
     let mut machine = view.machine.write();
     received.sealed.switch().map_err(io::Error::other)?;

@@ -1,5 +1,5 @@
-//! Tells whether this member is the cluster's only voter. Nobody else can then become the leader, so
-//! reads need no proof of leadership.
+//! Tells whether this member is the cluster's only voter. No other member can then become the
+//! leader, so reads need no proof of leadership.
 //!
 //! A membership takes effect when it is written to the log, before any other member can receive it.
 //! The log reports it here first, so the flag is cleared before a new voter can take part in an
@@ -52,9 +52,9 @@ impl SoleVoter {
         self.set(false);
     }
 
-    fn set(&self, alone: bool) {
+    fn set(&self, is_sole_voter: bool) {
         // All changes come from the thread that runs consensus.
-        if self.period().is_some() != alone {
+        if self.period().is_some() != is_sole_voter {
             self.changes.fetch_add(1, Ordering::AcqRel);
         }
     }
@@ -72,27 +72,32 @@ mod tests {
     }
 
     #[test]
-    fn a_period_ends_with_the_next_voter_and_never_returns() {
+    fn period_ends_with_a_second_voter_and_is_never_reused() {
         let sole_voter = SoleVoter::new(1);
         assert_eq!(sole_voter.period(), None);
+
         sole_voter.follow(1, &membership(&[1]));
         let first = sole_voter.period();
         assert!(first.is_some());
         sole_voter.follow(1, &membership(&[1]));
         assert_eq!(sole_voter.period(), first);
+
         sole_voter.follow(1, &membership(&[1, 2]));
         assert_eq!(sole_voter.period(), None);
+
         sole_voter.follow(1, &membership(&[1]));
         assert!(sole_voter.period() > first);
+
         sole_voter.end();
         assert_eq!(sole_voter.period(), None);
     }
 
     #[test]
-    fn a_member_that_another_leader_leaves_alone_may_lack_that_leaders_writes() {
+    fn membership_from_another_leader_starts_no_period() {
         let sole_voter = SoleVoter::new(1);
         sole_voter.follow(2, &membership(&[1]));
         assert_eq!(sole_voter.period(), None);
+
         sole_voter.follow(1, &membership(&[2]));
         assert_eq!(sole_voter.period(), None);
     }

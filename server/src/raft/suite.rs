@@ -1,4 +1,4 @@
-//! Runs the consensus library's storage test suite on our log and our state machine.
+//! Runs openraft's storage test suite on our log and our state machine.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ impl ApplyListener for NoListener {
 
     fn answer(&self, _number: u64, _reply: Reply) {}
 
-    fn skipped(&self, _number: u64, _why: SkipReason) {}
+    fn skipped(&self, _number: u64, _reason: SkipReason) {}
 }
 
 struct Builder;
@@ -45,21 +45,23 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
         let store =
             Store::open(&dir.path().join("state"), StoreOptions::default()).expect("an empty store opens");
         let view = Arc::new(View::new(Machine::new(1 << 20), store));
+
         // The suite applies entries that it never wrote to the log.
-        let everything = DurabilityRecorder::new(u64::MAX, LeaderTerm::default()).durable();
+        let all_durable = DurabilityRecorder::new(u64::MAX, LeaderTerm::default()).durable();
         let listener = Arc::new(NoListener);
         let outgoing = OutgoingSnapshots::default();
         let meters = Meters::unread();
         let sole_voter = SoleVoter::new(1);
         let machine =
-            StateMachine::new(sole_voter.clone(), view, listener, 1 << 20, outgoing, everything, meters)
-                .expect("an empty store has nothing to misread");
+            StateMachine::new(sole_voter.clone(), view, listener, 1 << 20, outgoing, all_durable, meters)
+                .expect("the state machine loads from an empty store");
+
         Ok((dir, Log::new(wal, sole_voter), machine))
     }
 }
 
 #[tokio::test]
-async fn our_log_and_state_machine_pass_the_librarys_storage_suite() {
+async fn storage_passes_the_openraft_test_suite() {
     Suite::<TypeConfig, Log, StateMachine, Builder, tempfile::TempDir>::test_all(Builder)
         .await
         .expect("the suite passes");

@@ -1,6 +1,6 @@
-//! The consensus library's type parameters: the result of applying an entry, and the description of
-//! a member. A command is already encoded as it goes to disk and to peers (`tenure_data::entry`), so
-//! it is encoded only once.
+//! openraft's type parameters: the result of applying an entry, and the description of a member. A
+//! command is already encoded as it goes to disk and to peers (`tenure_data::entry`), so it is
+//! encoded only once.
 
 use openraft::OptionalSend;
 use openraft::raft::responder::Responder;
@@ -45,8 +45,8 @@ pub struct Peer {
     pub voter_wanted: bool,
 }
 
-/// The library's type parameters. Written by hand because the library's macro does not accept a
-/// custom responder.
+/// openraft's type parameters. Written by hand because openraft's macro does not accept a custom
+/// responder.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -79,18 +79,18 @@ pub type Held = Box<dyn Send>;
 /// Receiver of a proposal's outcome.
 pub enum Waiting<T> {
     /// A proposer on this member, which may have gone away.
-    Here { tell: oneshot::Sender<T>, held: Held },
+    Here { sender: oneshot::Sender<T>, reservation: Held },
     /// A proposer on this member that waits only for the commit.
     Commit(Option<oneshot::Sender<Position>>),
     /// Another member. It is notified only if its proposal was refused. Otherwise it sees the
     /// outcome when it applies the entry.
-    Elsewhere { number: u64, is_refusal: fn(&T) -> bool, refused: mpsc::Sender<u64>, held: Held },
+    Elsewhere { number: u64, is_refusal: fn(&T) -> bool, refused: mpsc::Sender<u64>, reservation: Held },
 }
 
 impl<T> Waiting<T> {
-    pub fn new(held: Held) -> (Waiting<T>, oneshot::Receiver<T>) {
-        let (tell, told) = oneshot::channel();
-        (Waiting::Here { tell, held }, told)
+    pub fn new(reservation: Held) -> (Waiting<T>, oneshot::Receiver<T>) {
+        let (sender, receiver) = oneshot::channel();
+        (Waiting::Here { sender, reservation }, receiver)
     }
 }
 
@@ -107,13 +107,13 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiting<T> {
     fn on_complete(self, outcome: T) {
         match self {
             Waiting::Commit(_) => {}
-            Waiting::Here { tell, held } => {
-                drop(held);
+            Waiting::Here { sender, reservation } => {
+                drop(reservation);
                 // Fails if the proposer has gone away, which is harmless.
-                let _ = tell.send(outcome);
+                let _ = sender.send(outcome);
             }
-            Waiting::Elsewhere { number, is_refusal, refused, held } => {
-                drop(held);
+            Waiting::Elsewhere { number, is_refusal, refused, reservation } => {
+                drop(reservation);
                 if is_refusal(&outcome) {
                     // Fails if the other member's call has ended, which is harmless too.
                     let _ = refused.try_send(number);

@@ -16,7 +16,7 @@ use tenure_state::{Fatal, Interval, Key, Machine, Revision};
 use tokio::sync::watch;
 
 use super::Unavailable;
-use crate::erased::Erased;
+use super::erased::Erased;
 use crate::simulation;
 
 /// State shared by the apply task and all readers. The machine's lock is held for one bounded step
@@ -59,6 +59,7 @@ impl View {
         published.update(&machine);
         let machine = Erased::new(RwLock::new(machine));
         let store = Erased::new(store);
+
         View {
             machine,
             store,
@@ -74,7 +75,7 @@ impl View {
         self.machine.read()
     }
 
-    /// Runs long work on a blocking thread while the state stands still. Writes wait for it; reads and
+    /// Runs long work on a blocking thread while apply is paused. Writes wait for it; reads and
     /// renewals do not.
     pub async fn inspect<T: Send + 'static>(
         self: &Arc<View>,
@@ -83,14 +84,14 @@ impl View {
         // In a task, because a caller that is no longer polled must not hold up apply.
         let view = self.clone();
         let task = tokio::spawn(async move {
-            let _changes = view.changes.clone().lock_owned().await;
+            let _guard = view.changes.clone().lock_owned().await;
             simulation::blocking(move || work(&view)).await
         });
 
         task.await.ok().and_then(Result::ok).ok_or(Unavailable::Stopped)
     }
 
-    /// Keeps the state still for a moment. Returns `None` if it is being changed.
+    /// Pauses apply briefly. Returns `None` if the state is being changed.
     pub fn try_pause(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.changes.try_lock().ok()
     }
@@ -167,6 +168,7 @@ impl View {
         if pins.swept > revision {
             return None;
         }
+
         *pins.held.entry(revision).or_default() += 1;
         Some(Pin { view: self.clone(), revision })
     }
@@ -189,16 +191,22 @@ impl View {
         keys_max: usize,
     ) -> Result<(usize, Option<Key>), Fatal> {
         self.store.room().await?;
-        let _changing = self.changes.lock().await;
+        let _guard = self.changes.lock().await;
+
+        // Keep the history that pinned reads still need.
         let mut pins = self.pins.lock();
         let pinned = pins.held.first_key_value().map_or(floors.internal, |(revision, _)| *revision);
         let floors = Floors { internal: floors.internal.min(pinned), ..floors };
         pins.swept = pins.swept.max(floors.internal);
+
         let mut machine = self.machine.write();
         let (writes, last) = machine.sweep_below(floors, interval, from.as_ref(), keys_max);
         self.publish(&machine);
+
         let dropped = writes.len();
-        if let (false, Some(applied)) = (writes.is_empty(), self.store.applied()) {
+        if !writes.is_empty()
+            && let Some(applied) = self.store.applied()
+        {
             // The lock keeps the apply task out, so the store's newest `applied` mark still
             // describes this state.
             self.store.write(writes, applied)?;

@@ -17,7 +17,7 @@ pub fn addresses(urls: &[ListenUrl]) -> Vec<(&ListenAddress, Schemes)> {
     let mut addresses = BTreeMap::new();
     for url in urls {
         let is_covering = |other: &&ListenUrl| {
-            other.tcp_address().zip(url.tcp_address()).is_some_and(|(other, own)| covers(other, own))
+            other.tcp_address().zip(url.tcp_address()).is_some_and(|(other, address)| covers(other, address))
         };
         let address = urls.iter().find(is_covering).unwrap_or(url).address();
 

@@ -14,31 +14,32 @@ use crate::metrics::Registry;
 use crate::node::Node;
 
 pub async fn open(addresses: &[SocketAddr]) -> Result<Vec<Door>, Error> {
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for address in socket_addresses(addresses) {
-        let door = Door::open(address).await;
-        doors.push(door.map_err(|source| Error::Listen { address, flag: "listen-dns", source })?);
+        let listener = Door::open(address).await;
+        listeners.push(listener.map_err(|source| Error::Listen { address, flag: "listen-dns", source })?);
     }
-    Ok(doors)
+    Ok(listeners)
 }
 
-/// Starts the server. Returns a switch that must be set once this member has caught up; until then,
-/// clients are told to ask another one.
+/// Starts the server. Returns a flag that must be set once this member has caught up; until then,
+/// queries fail, so that resolvers try another member.
 pub fn serve(
     config: &Config,
     node: &Node,
     registry: &Registry,
-    doors: Vec<Door>,
+    listeners: Vec<Door>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) -> watch::Sender<bool> {
     let (ready, is_ready) = watch::channel(false);
-    if !doors.is_empty() {
+    if !listeners.is_empty() {
         let dns = Arc::new(Dns::new(&config.dns, node, is_ready, registry));
         let stopping = stopped(stopping.clone());
         servers.spawn(async move {
-            tokio::select! { () = dns.serve(doors) => (), () = stopping => () }
+            tokio::select! { () = dns.serve(listeners) => (), () = stopping => () }
         });
     }
+
     ready
 }

@@ -53,17 +53,17 @@ pub struct Front {
 pub fn serve_pages(
     config: &Config,
     pages: &Arc<Pages>,
-    doors: Vec<Door>,
+    listeners: Vec<Door>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) {
-    for door in doors {
+    for bound in listeners {
         let pages = PagesAloneLayer::new(pages.clone()).layer(());
-        let callers = incoming(door, Arc::default());
+        let connections = incoming(bound, Arc::default());
         let limits = limits(config);
         let stopping = stopped(stopping.clone());
         let threads = Arc::default();
-        servers.spawn(transport::serve(callers, threads, pages, limits, stopping));
+        servers.spawn(transport::serve(connections, threads, pages, limits, stopping));
     }
 }
 
@@ -72,8 +72,8 @@ pub fn serve_clients(
     config: &Config,
     node: &Node,
     identity: &Identity,
-    front: Front,
-    doors: Vec<Door>,
+    frontend: Front,
+    listeners: Vec<Door>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) {
@@ -87,24 +87,28 @@ pub fn serve_clients(
         txn_operations_max: config.limits.txn_ops_max,
     };
     let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Dice::from_system());
-    let credentials = api::Credentials::new(node, passwords, front.tokens);
+    let credentials = api::Credentials::new(node, passwords, frontend.tokens);
+
     let identities = api::IdentityLayer::new(node, credentials.clone());
     let Identity { cluster, member, .. } = *identity;
-    let services = api::services(node, cluster, member, &api_limits, credentials, front.checks, stopping);
-    let gateway = GatewayLayer::new(config.http.clone(), front.pages, budget, api_limits.message_bytes_max());
-    let measured = api::MeasuredLayer::new(front.grpc);
+    let services = api::services(node, cluster, member, &api_limits, credentials, frontend.checks, stopping);
+
+    let gateway =
+        GatewayLayer::new(config.http.clone(), frontend.pages, budget, api_limits.message_bytes_max());
+    let measured = api::MeasuredLayer::new(frontend.grpc);
     let service = identities.layer(api_limits.message_size().layer(services));
-    let service = DeadlineLayer.layer(front.audit.layer(service));
+    let service = DeadlineLayer.layer(frontend.audit.layer(service));
     let service = gateway.layer(measured.layer(service));
-    for door in doors {
-        let callers = incoming(door, front.clients.clone());
-        let threads = front.threads.clone();
+
+    for bound in listeners {
+        let connections = incoming(bound, frontend.clients.clone());
+        let threads = frontend.threads.clone();
         let stopping = stopped(stopping.clone());
-        servers.spawn(transport::serve(callers, threads, service.clone(), limits(config), stopping));
+        servers.spawn(transport::serve(connections, threads, service.clone(), limits(config), stopping));
     }
 }
 
-/// A listener for clients, with TLS if its address is also called by `https`.
+/// A listener for clients, with TLS if its address has an `https` URL.
 pub struct Door {
     listener: ClientListener,
     acceptor: Option<Arc<Acceptor>>,
@@ -112,15 +116,15 @@ pub struct Door {
 }
 
 pub fn listen(
-    how: &Listen,
+    config: &Listen,
     urls: &[ListenUrl],
     tls: &Option<Arc<Acceptor>>,
     flag: &'static str,
 ) -> Result<Vec<Door>, Error> {
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for (address, schemes) in addresses(urls) {
         let listener = match address {
-            ListenAddress::Tcp(address) => listener(*address, how.ports_shared)
+            ListenAddress::Tcp(address) => listener(*address, config.ports_shared)
                 .map(ClientListener::Tcp)
                 .map_err(|source| Error::Listen { address: *address, flag, source }),
             ListenAddress::Unix(path) => ClientListener::unix(path).map_err(|source| Error::ListenUnix {
@@ -129,10 +133,11 @@ pub fn listen(
                 source,
             }),
         };
+
         let acceptor = tls.clone().filter(|_| schemes.tls);
-        doors.push(Door { listener: listener?, acceptor, schemes });
+        listeners.push(Door { listener: listener?, acceptor, schemes });
     }
-    Ok(doors)
+    Ok(listeners)
 }
 
 fn limits(config: &Config) -> HttpLimits {
@@ -148,13 +153,13 @@ fn limits(config: &Config) -> HttpLimits {
 }
 
 /// Returns a stream that accepts clients' connections as long as it is polled.
-fn incoming(door: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensConnection> + Send {
-    let state = (door, AcceptFailures::new("a client's"), Admission::new(traffic.clone()));
-    futures::stream::unfold(state, move |(door, mut failures, mut admission)| {
+fn incoming(bound: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensConnection> + Send {
+    let state = (bound, AcceptFailures::new("a client's"), Admission::new(traffic.clone()));
+    futures::stream::unfold(state, move |(bound, mut failures, mut admission)| {
         let traffic = traffic.clone();
         async move {
             let (socket, address) = loop {
-                match door.listener.accept().await {
+                match bound.listener.accept().await {
                     Ok(socket) if admission.admits(&socket) => {
                         let address = socket.address();
                         match socket.release() {
@@ -166,8 +171,9 @@ fn incoming(door: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensC
                     Err(error) => failures.pause(&error).await,
                 }
             };
-            let acceptor = door.acceptor.clone();
-            let schemes = door.schemes;
+
+            let acceptor = bound.acceptor.clone();
+            let schemes = bound.schemes;
             let open = move || {
                 let socket = Counted::new(socket.adopt()?, Share::of(traffic));
                 let socket = match &acceptor {
@@ -176,7 +182,7 @@ fn incoming(door: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensC
                 };
                 Ok(AuthorityFix::new(CoalescedWrites::new(socket)))
             };
-            Some((open, (door, failures, admission)))
+            Some((open, (bound, failures, admission)))
         }
     })
 }

@@ -17,8 +17,8 @@ pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
     Budget::new(size(shared), size(single), meters)
 }
 
-/// Returns the machine's memory in bytes, or a lower limit of this process's cgroup or one above it.
-/// Returns `None` on systems other than Linux.
+/// Returns the machine's memory in bytes, or a lower limit of this process's cgroup or one above
+/// it. Returns `None` on systems other than Linux.
 fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let kib: u64 = text.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
@@ -58,13 +58,14 @@ pub struct CacheSizes {
 }
 
 impl CacheSizes {
-    /// Returns the sizes that go with this one for values. The others do not grow beyond their usual
-    /// size: more would help little, and whoever enlarges the cache for values expects only that.
+    /// Derives all sizes from that of the value cache. The others do not grow beyond their default:
+    /// more would help little, and would surprise an operator who enlarges only the value cache.
     pub fn with_values(bytes: u64) -> CacheSizes {
-        const USUAL: u64 = 128 << 20;
+        const DEFAULT_BYTES: u64 = 128 << 20;
         /// Below this, watchers that are slightly behind would wait for the disk.
         const BYTES_MIN: u64 = 4 << 20;
-        let share = |parts: u64| (bytes.min(USUAL) / parts).max(BYTES_MIN);
+
+        let share = |divisor: u64| (bytes.min(DEFAULT_BYTES) / divisor).max(BYTES_MIN);
         CacheSizes {
             values: usize::try_from(bytes).unwrap_or(usize::MAX),
             changes: usize::try_from(share(8)).unwrap_or(usize::MAX),
@@ -101,12 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn the_other_caches_shrink_with_the_one_for_values_but_do_not_grow() {
+    fn other_caches_shrink_with_the_value_cache_but_never_grow() {
         let sizes = |values: u64| {
             let sizes = CacheSizes::with_values(values << 20);
             assert_eq!(sizes.values as u64, values << 20);
             [sizes.changes as u64, sizes.log_entries, sizes.blocks, sizes.records].map(|bytes| bytes >> 20)
         };
+
         assert_eq!(sizes(128), [16, 1, 32, 32]);
         assert_eq!(sizes(8_192), [16, 1, 32, 32]);
         assert_eq!(sizes(64), [8, 1, 16, 16]);

@@ -1,5 +1,5 @@
 //! `--force-new-cluster`: before a member starts, makes it the only one of its cluster, because the
-//! majority was lost for good.
+//! majority was lost permanently.
 //!
 //! The flag takes effect once. Later starts with the flag ignore it, so that a flag left in a unit
 //! file does not remove members that were added since.
@@ -28,7 +28,7 @@ pub fn force(
     }
     if data_dir.has(Marker::Forced) {
         tracing::warn!(
-            "--force-new-cluster has acted at an earlier start and is passed over: remove it; if the majority was lost \
+            "--force-new-cluster was already applied at an earlier start and is ignored: remove it; if the majority was lost \
              again, start this member once without it, and then with it"
         );
         return Ok(());
@@ -44,14 +44,15 @@ pub fn force(
             tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
         }
         Some(SoleMembership { members, entries }) => {
-            let forgotten: Vec<String> = members.iter().map(|id| MemberId(*id).to_string()).collect();
+            let removed: Vec<String> = members.iter().map(|id| MemberId(*id).to_string()).collect();
             tracing::warn!(
-                member = %identity.member, forgotten = forgotten.join(","), dropped_entries = entries,
-                "--force-new-cluster made this member the only one of its cluster; what the others had acknowledged and \
-                 this one had not heard of is missing. Never start the others with their old data: add new members with \
+                member = %identity.member, forgotten = removed.join(","), dropped_entries = entries,
+            "--force-new-cluster made this member the only one of its cluster; acknowledged writes that it had \
+                 not received are lost. Never start the other members with their old data: add new members with \
                  `tenure member add`, and remove the flag"
             );
         }
     }
+
     Ok(data_dir.set(disk, Marker::Forced, true)?)
 }

@@ -24,11 +24,13 @@ impl Secure {
             let hosts = hosts(&config.advertise_client_urls, &config.listen.client);
             Acceptor::new(tls, data_dir, &hosts).map(Arc::new)
         });
+
         let peers = config.listen.peer_tls.as_ref().map(|tls| {
             let hosts = hosts(config.initial_advertise_peer_urls(), &config.listen.peer);
             let acceptor = Arc::new(Acceptor::new(tls, data_dir, &hosts)?);
             Ok::<_, Error>(PeerTls { acceptor, connector: Arc::new(Connector::new(tls, data_dir, &hosts)?) })
         });
+
         Ok(Secure { clients: clients.transpose()?, peers: peers.transpose()? })
     }
 }

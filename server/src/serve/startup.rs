@@ -35,6 +35,7 @@ pub async fn start(
     let caches = CacheSizes::with_values(config.value_cache_bytes);
     let log_meters = meters.clone();
     let store_meters = meters.clone();
+
     let log_dir = config.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
     let log_options = WalOptions {
         segment_bytes: config.raft.log_segment_bytes,
@@ -50,8 +51,9 @@ pub async fn start(
     let wal = Wal::open(disk, &log_dir, log_options)?;
     if let Some(torn) = &wal.recovery().torn {
         tracing::info!(file = %torn.file.display(), offset = torn.offset, bytes = torn.bytes,
-            "dropped a write that was cut short before it was acknowledged");
+            "discarded an incomplete, unacknowledged write at the end of the log");
     }
+
     let store_options = StoreOptions {
         cache_bytes: caches.blocks,
         read_cache_bytes: caches.records,
@@ -66,6 +68,7 @@ pub async fn start(
     let opened =
         joining::open_incarnations(&peers, Arc::new(Files), &config.data_dir, &wal, &store, claimed, random);
     tokio::spawn(opened.await?);
+
     if identity.first_members.len() == 1 {
         // A sole founder has no other member to ask.
         peers.incarnations().set_stage(Stage::Admitted);
@@ -114,9 +117,10 @@ fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, Ope
         Err(damage @ OpenError::Rebuildable { .. }) if is_complete => damage,
         outcome => return outcome,
     };
+
     let aside = Store::set_aside(dir)?;
     tracing::warn!(%damage, aside = %aside.display(),
-        "the store is damaged; it was set aside and is rebuilt from the log, which has everything");
+        "the store is damaged; moved it aside and rebuilding it from the complete log");
     Store::open(dir, options)
 }
 
@@ -169,8 +173,10 @@ fn settings(
 /// Writes the write-ahead log's events to the server's log and counts them.
 fn report_log_event(event: wal::WalEvent<'_>, meters: &Disk) {
     match event {
-        wal::WalEvent::Trouble(what) => tracing::warn!("the log has trouble: {what}"),
-        wal::WalEvent::Broken(what) => tracing::error!("the log is broken, this member stops: {what}"),
+        wal::WalEvent::Trouble(message) => tracing::warn!("write-ahead log warning: {message}"),
+        wal::WalEvent::Broken(message) => {
+            tracing::error!("the write-ahead log failed; stopping this member: {message}")
+        }
         wal::WalEvent::Synced { entries, bytes, write, sync } => {
             meters.log_synced(entries, bytes, write, sync)
         }
@@ -183,21 +189,21 @@ fn report_store_event(event: StoreEvent, meters: &Disk) {
     match event {
         StoreEvent::Stalled { took } => {
             meters.store_stalled();
-            tracing::warn!(?took, "the store was behind; the disk is slow or full")
+            tracing::warn!(?took, "writes to the store stalled; the disk is slow or full")
         }
         StoreEvent::Reclaimed { took, before, after } => {
             meters.space_reclaimed(took);
-            tracing::info!(?took, before, after, "gave back the disk space of dropped records");
+            tracing::info!(?took, before, after, "reclaimed the disk space of compacted records");
         }
-        StoreEvent::ReclaimFailed(why) => tracing::warn!("could not give back disk space: {why}"),
+        StoreEvent::ReclaimFailed(reason) => tracing::warn!("cannot reclaim disk space: {reason}"),
         StoreEvent::Repaired { file, kept } => tracing::warn!(file = %file.display(), kept,
-            "a power cut damaged the end of the store's journal; it was cut off there, and what it held is applied again \
+            "a power cut damaged the end of the store's journal; truncated it, and replaying the lost writes \
              from the log"),
-        StoreEvent::Broken(fatal) => tracing::error!("the store is broken, this member stops: {fatal}"),
+        StoreEvent::Broken(fatal) => tracing::error!("the store failed; stopping this member: {fatal}"),
         StoreEvent::Committed { took, .. } => {
             meters.store_committed(took);
             #[cfg(feature = "planted")]
-            crate::planted::dither();
+            crate::planted::delay_store();
         }
         StoreEvent::Synced { took } => meters.store_synced(took),
     }

@@ -32,32 +32,32 @@ impl<Q, A> Default for LeaderStream<Q, A> {
 impl<Q: Send + 'static, A> LeaderStream<Q, A> {
     /// Returns whether a stream to this leader is open.
     pub fn is_with(&self, leader_term: LeaderTerm) -> bool {
-        self.with.as_ref().is_some_and(|with| with.leader_term == leader_term)
+        self.with.as_ref().is_some_and(|open| open.leader_term == leader_term)
     }
 
-    pub fn begin(&mut self, leader_term: LeaderTerm, questions: mpsc::Sender<Q>, answers: Streaming<A>) {
-        self.with = Some(Conversation { leader_term, questions, answers });
+    pub fn begin(&mut self, leader_term: LeaderTerm, requests: mpsc::Sender<Q>, responses: Streaming<A>) {
+        self.with = Some(Conversation { leader_term, questions: requests, answers: responses });
     }
 
     /// Sends a request and waits for its response. Not cancel-safe: dropping the future closes the
     /// stream, since the next response on it would belong to the earlier request.
-    pub async fn ask(&mut self, question: Q) -> Result<A, Status> {
-        let mut conversation = self.with.take().ok_or_else(ended)?;
-        conversation.questions.try_send(question).map_err(|_| ended())?;
-        let answer = conversation.answers.message().await?.ok_or_else(ended)?;
-        self.with = Some(conversation);
-        Ok(answer)
+    pub async fn ask(&mut self, request: Q) -> Result<A, Status> {
+        let mut open = self.with.take().ok_or_else(ended)?;
+        open.questions.try_send(request).map_err(|_| ended())?;
+        let response = open.answers.message().await?.ok_or_else(ended)?;
+        self.with = Some(open);
+        Ok(response)
     }
 }
 
 fn ended() -> Status {
-    Status::unavailable("the member ended the conversation")
+    Status::unavailable("the peer closed the stream")
 }
 
 /// Creates a channel for requests. Returns its sender, and the stream to start the call with.
-pub fn questions<Q: Send + 'static>() -> (mpsc::Sender<Q>, BoxStream<'static, Q>) {
-    let (questions, mut asked) = mpsc::channel(1);
-    (questions, Box::pin(stream::poll_fn(move |context| asked.poll_recv(context))))
+pub fn request_channel<Q: Send + 'static>() -> (mpsc::Sender<Q>, BoxStream<'static, Q>) {
+    let (requests, mut receiver) = mpsc::channel(1);
+    (requests, Box::pin(stream::poll_fn(move |context| receiver.poll_recv(context))))
 }
 
 /// Asks a leader on another member for the read index: the log index that a member must have
@@ -79,22 +79,24 @@ impl ReadIndexes {
     /// Returns the leader's read index. The leader proves its leadership after it receives the
     /// request. An error means only that another attempt is needed.
     pub async fn ask(&mut self, leader: LeaderTerm) -> Result<u64, Unavailable> {
-        let unanswered = |status: Status| {
+        let on_error = |status: Status| {
             self.peers.note_refusal(&status);
-            tracing::debug!(%status, member = leader.member, "the leader gives no read index");
+            tracing::debug!(%status, member = leader.member, "read index request to the leader failed");
             Unavailable::LeaderChanged
         };
+
         if !self.asking.is_with(leader) {
             let channel = self.peers.channel(leader.member, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
-            let (questions, asked) = questions();
-            let request = self.peers.address(leader.member, asked);
+            let (requests, receiver) = request_channel();
+            let request = self.peers.address(leader.member, receiver);
             let mut client = ForwardingClient::new(channel);
             // Boxed, because the compiler otherwise cannot resolve the lifetimes when this is
             // spawned.
             let call: BoxFuture<'_, _> = Box::pin(client.read_index(request));
-            let answers = call.await.map_err(unanswered)?.into_inner();
-            self.asking.begin(leader, questions, answers);
+            let responses = call.await.map_err(on_error)?.into_inner();
+            self.asking.begin(leader, requests, responses);
         }
-        Ok(self.asking.ask(ReadIndexRequest {}).await.map_err(unanswered)?.index)
+
+        Ok(self.asking.ask(ReadIndexRequest {}).await.map_err(on_error)?.index)
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::leader_stream::{LeaderStream, questions};
+use super::leader_stream::{LeaderStream, request_channel};
 use super::renewals::{RenewalBatch, Renewals};
 use crate::peers::{Lane, Peers};
 use crate::raft::{LeaderTerm, Leadership, Unavailable};
@@ -23,7 +23,7 @@ use crate::raft::{LeaderTerm, Leadership, Unavailable};
 pub struct RemoteLeases {
     peers: Peers,
     leadership: watch::Receiver<Leadership>,
-    /// Timeout for requests that the leader can answer at once.
+    /// Timeout for requests that the leader ca response at once.
     patience: Duration,
     /// Timeout for requests that may have to wait at the leader.
     timeout: Duration,
@@ -41,80 +41,84 @@ struct Waiting {
 type Ttls = Vec<Option<i64>>;
 
 impl RemoteLeases {
-    /// Creates the client. `patience` is one election timeout.
+    /// Creates the client. `short_timeout` is one election timeout.
     pub fn new(
         peers: Peers,
         leadership: watch::Receiver<Leadership>,
-        patience: Duration,
+        short_timeout: Duration,
         timeout: Duration,
     ) -> RemoteLeases {
-        RemoteLeases { peers, leadership, patience, timeout, waiting: Arc::default() }
+        RemoteLeases { peers, leadership, patience: short_timeout, timeout, waiting: Arc::default() }
     }
 
     /// Renews leases. Returns each TTL in seconds: 0 if the lease does not exist, `None` if the
     /// renewal has to wait for something.
     pub async fn renew(&self, ids: &[LeaseId]) -> Result<Ttls, Unavailable> {
-        let (told, first) = {
-            let mut waiting = self.waiting.lock();
-            (waiting.gathered.add(ids), !std::mem::replace(&mut waiting.under_way, true))
+        let (receiver, was_idle) = {
+            let mut queue = self.waiting.lock();
+            (queue.gathered.add(ids), !std::mem::replace(&mut queue.under_way, true))
         };
-        if first {
+
+        if was_idle {
             tokio::spawn(self.clone().run());
         }
-        told.await.unwrap_or(Err(Unavailable::Stopped))
+        receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     async fn run(self) {
         let mut leadership = self.leadership.clone();
-        let mut asking = std::mem::take(&mut self.waiting.lock().asking);
+        let mut stream = std::mem::take(&mut self.waiting.lock().asking);
         loop {
             let batch = {
-                let mut waiting = self.waiting.lock();
-                let batch = waiting.gathered.take();
-                waiting.under_way = !batch.is_empty();
+                let mut queue = self.waiting.lock();
+                let batch = queue.gathered.take();
+                queue.under_way = !batch.is_empty();
                 if batch.is_empty() {
-                    waiting.asking = asking;
+                    queue.asking = stream;
                     return;
                 }
                 batch
             };
-            let ids: Vec<i64> = batch.iter().flat_map(|one| &one.ids).map(|id| id.0).collect();
+
+            let ids: Vec<i64> = batch.iter().flat_map(|renewals| &renewals.ids).map(|id| id.0).collect();
             let count = ids.len();
-            let now = *leadership.borrow_and_update();
-            let asked = tokio::time::timeout(self.patience, self.ask(now, ids, &mut asking));
-            let answer = tokio::select! {
+            let current = *leadership.borrow_and_update();
+            let call = tokio::time::timeout(self.patience, self.ask(current, ids, &mut stream));
+            let response = tokio::select! {
                 biased;
                 // The member that was asked no longer leads.
-                _ = leadership.wait_for(|other| other.leader_term() != now.leader_term()) => Err(Unavailable::LeaderChanged),
-                answer = asked => answer.unwrap_or(Err(Unavailable::TimedOut)),
+                _ = leadership.wait_for(|other| other.leader_term() != current.leader_term()) => Err(Unavailable::LeaderChanged),
+                response = call => response.unwrap_or(Err(Unavailable::TimedOut)),
             };
-            let answer = answer.and_then(|ttls| {
-                let fits = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= -1);
-                if fits { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
+
+            let response = response.and_then(|ttls| {
+                let is_valid = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= -1);
+                if is_valid { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
             });
-            share(batch, answer);
+            share(batch, response);
         }
     }
 
     async fn ask(
         &self,
-        now: Leadership,
+        current: Leadership,
         ids: Vec<i64>,
-        asking: &mut LeaderStream<RenewRequest, RenewResponse>,
+        stream: &mut LeaderStream<RenewRequest, RenewResponse>,
     ) -> Result<Vec<i64>, Unavailable> {
-        let leader = now.leader_term().filter(|_| !now.here).ok_or(Unavailable::LeaderChanged)?;
-        if !asking.is_with(leader) {
-            let (questions, asked) = questions();
-            let request = self.peers.address(leader.member, asked);
+        let leader = current.leader_term().filter(|_| !current.here).ok_or(Unavailable::LeaderChanged)?;
+        if !stream.is_with(leader) {
+            let (requests, receiver) = request_channel();
+            let request = self.peers.address(leader.member, receiver);
             let mut client = self.client(leader, Lane::Forwarding)?;
             // Boxed, because the compiler otherwise cannot resolve the lifetimes when this is
             // spawned.
             let call: BoxFuture<'_, _> = Box::pin(client.renew(request));
-            let answers = answered(call.await)?;
-            asking.begin(leader, questions, answers);
+            let responses = answered(call.await)?;
+            stream.begin(leader, requests, responses);
         }
-        let answer = asking.ask(RenewRequest { ids }).await;
-        Ok(answer.map_err(|status| unanswered(&status))?.ttls)
+
+        let response = stream.ask(RenewRequest { ids }).await;
+        Ok(response.map_err(|status| unanswered(&status))?.ttls)
     }
 
     /// Renews leases and waits for whatever delays them. Returns each TTL in seconds, 0 if the
@@ -129,16 +133,17 @@ impl RemoteLeases {
         let mut client = self.client(leader, Lane::Forwarding)?;
         let request = self.address(leader, RenewRequest { ids }, self.timeout);
         let ttls = answered(client.renew_patiently(request).await)?.ttls;
-        let fits = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= 0);
-        if fits { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
+
+        let is_valid = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= 0);
+        if is_valid { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
     }
 
     /// Returns the remaining seconds of a lease, or `None` if it does not exist.
     pub async fn remaining(&self, leader: LeaderTerm, id: LeaseId) -> Result<Option<i64>, Unavailable> {
         let mut client = self.client(leader, Lane::Forwarding)?;
         let request = self.address(leader, LeaseTimeRequest { id: id.0 }, self.patience);
-        let answer = answered(client.lease_time(request).await)?;
-        Ok(answer.known.then_some(answer.remaining_s))
+        let response = answered(client.lease_time(request).await)?;
+        Ok(response.known.then_some(response.remaining_s))
     }
 
     /// Returns all leases, the earliest deadline first.
@@ -166,23 +171,23 @@ fn answered<T>(response: Result<Response<T>, Status>) -> Result<T, Unavailable> 
 }
 
 fn unanswered(status: &Status) -> Unavailable {
-    tracing::debug!(%status, "the leader does not answer about leases");
+    tracing::debug!(%status, "lease request to the leader failed");
     Unavailable::LeaderChanged
 }
 
 /// Gives each caller its part of the response.
-fn share(batch: Vec<Renewals<Ttls>>, answer: Result<Vec<i64>, Unavailable>) {
-    match answer {
+fn share(batch: Vec<Renewals<Ttls>>, response: Result<Vec<i64>, Unavailable>) {
+    match response {
         Ok(ttls) => {
             let mut ttls = ttls.into_iter().map(|ttl| (ttl >= 0).then_some(ttl));
-            for one in batch {
-                let own = ttls.by_ref().take(one.ids.len()).collect();
-                one.tell(Ok(own));
+            for renewals in batch {
+                let caller_ttls = ttls.by_ref().take(renewals.ids.len()).collect();
+                renewals.tell(Ok(caller_ttls));
             }
         }
         Err(unavailable) => {
-            for one in batch {
-                one.tell(Err(unavailable));
+            for renewals in batch {
+                renewals.tell(Err(unavailable));
             }
         }
     }
@@ -193,22 +198,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_stream_gets_its_own_part_of_a_shared_answer() {
-        let mut gathered = RenewalBatch::default();
-        let mut told_one = gathered.add(&[LeaseId(1), LeaseId(2)]);
-        let mut told_none = gathered.add(&[]);
-        let mut told_two = gathered.add(&[LeaseId(3)]);
-        share(gathered.take(), Ok(vec![10, -1, 0]));
-        assert_eq!(told_one.try_recv(), Ok(Ok(vec![Some(10), None])));
-        assert_eq!(told_none.try_recv(), Ok(Ok(Vec::new())));
-        assert_eq!(told_two.try_recv(), Ok(Ok(vec![Some(0)])));
+    fn response_is_split_among_callers() {
+        let mut batch = RenewalBatch::default();
+        let mut first = batch.add(&[LeaseId(1), LeaseId(2)]);
+        let mut empty = batch.add(&[]);
+        let mut second = batch.add(&[LeaseId(3)]);
+
+        share(batch.take(), Ok(vec![10, -1, 0]));
+
+        assert_eq!(first.try_recv(), Ok(Ok(vec![Some(10), None])));
+        assert_eq!(empty.try_recv(), Ok(Ok(Vec::new())));
+        assert_eq!(second.try_recv(), Ok(Ok(vec![Some(0)])));
     }
 
     #[test]
-    fn a_failure_is_told_to_all_and_never_as_a_ttl() {
-        let mut gathered = RenewalBatch::default();
-        let mut told = gathered.add(&[LeaseId(1)]);
-        share(gathered.take(), Err(Unavailable::LeaderChanged));
-        assert_eq!(told.try_recv(), Ok(Err(Unavailable::LeaderChanged)));
+    fn failure_is_reported_as_an_error() {
+        let mut batch = RenewalBatch::default();
+        let mut receiver = batch.add(&[LeaseId(1)]);
+        share(batch.take(), Err(Unavailable::LeaderChanged));
+        assert_eq!(receiver.try_recv(), Ok(Err(Unavailable::LeaderChanged)));
     }
 }

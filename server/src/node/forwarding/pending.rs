@@ -82,7 +82,8 @@ impl Slot {
         let mut proposal = Vec::with_capacity(command.len() + ProposalTrailer::ID_BYTES);
         proposal.extend_from_slice(command);
         ProposalTrailer::put(id, &mut proposal);
-        (self.proposal, self.has_run) = (proposal.into(), true);
+        self.proposal = proposal.into();
+        self.has_run = true;
     }
 
     /// Reports the outcome. The receiver may be gone, which is not an error.
@@ -95,11 +96,11 @@ impl Slot {
 impl PendingProposals {
     /// Creates an empty table. `first` must be random, so that proposals from before a restart are
     /// not mistaken for those after it.
-    pub fn new(member: u64, first: u64, recognised: bool, timeout_ms: u64) -> PendingProposals {
+    pub fn new(member: u64, first: u64, deduplicated: bool, timeout_ms: u64) -> PendingProposals {
         // Halved, so that the numbers cannot overflow.
         let first = (first >> 1).max(1);
         let table = Table {
-            recognised,
+            recognised: deduplicated,
             first,
             slots: VecDeque::new(),
             unsent: first,
@@ -112,30 +113,43 @@ impl PendingProposals {
     }
 
     /// Queues an encoded proposal for sending. Its outcome arrives within about the timeout.
-    pub fn add(&self, proposal: Vec<u8>, held: Held) -> oneshot::Receiver<Outcome> {
-        self.queue(proposal, held, false)
+    pub fn add(&self, proposal: Vec<u8>, reservation: Held) -> oneshot::Receiver<Outcome> {
+        self.queue(proposal, reservation, false)
     }
 
     /// Does the same for a proposal that the leader may delay for a moment.
-    pub fn add_deferrable(&self, proposal: Vec<u8>, held: Held) -> oneshot::Receiver<Outcome> {
-        self.queue(proposal, held, true)
+    pub fn add_deferrable(&self, proposal: Vec<u8>, reservation: Held) -> oneshot::Receiver<Outcome> {
+        self.queue(proposal, reservation, true)
     }
 
-    fn queue(&self, mut proposal: Vec<u8>, held: Held, deferrable: bool) -> oneshot::Receiver<Outcome> {
-        let (tell, told) = oneshot::channel();
+    fn queue(
+        &self,
+        mut proposal: Vec<u8>,
+        reservation: Held,
+        deferrable: bool,
+    ) -> oneshot::Receiver<Outcome> {
+        let (responder, receiver) = oneshot::channel();
         let waker = {
             let mut table = self.table.lock();
             let number = table.first + table.slots.len() as u64;
             ProposalTrailer::put(self.id(&table, number), &mut proposal);
             let proposal = proposal.into();
             let has_run = table.recognised;
-            table.slots.push_back(Some(Slot { proposal, deferrable, has_run, sent: None, tell, held }));
+            table.slots.push_back(Some(Slot {
+                proposal,
+                deferrable,
+                has_run,
+                sent: None,
+                tell: responder,
+                held: reservation,
+            }));
             table.sender.take()
         };
+
         if let Some(waker) = waker {
             waker.wake();
         }
-        told
+        receiver
     }
 
     fn id(&self, table: &Table, number: u64) -> ProposalId {
@@ -154,6 +168,7 @@ impl PendingProposals {
             }
             return Poll::Pending;
         }
+
         Poll::Ready(batch)
     }
 
@@ -166,12 +181,12 @@ impl PendingProposals {
     }
 
     /// Handles a log entry with this proposal that no member applied.
-    pub fn skipped(&self, number: u64, why: SkipReason) {
+    pub fn skipped(&self, number: u64, reason: SkipReason) {
         let mut table = self.table.lock();
-        match why {
+        match reason {
             // If the first entry had been applied here, the proposal would have been answered then.
             SkipReason::Repeated => {
-                tracing::debug!(number, "a proposal reached the log twice; the second copy was not applied");
+                tracing::debug!(number, "skipped a duplicate proposal in the log");
                 let slot = table.remove(number);
                 drop(table);
                 if let Some(slot) = slot {
@@ -183,10 +198,12 @@ impl PendingProposals {
                 let id = self.id(&table, number);
                 let Some(slot) = table.slot(number).filter(|slot| !slot.has_run) else { return };
                 slot.set_run(id);
+
                 // An unsent proposal is still queued.
                 if slot.sent.take().is_some() {
                     table.again.push_back(number);
                 }
+
                 let waker = table.sender.take();
                 drop(table);
                 if let Some(waker) = waker {
@@ -196,10 +213,11 @@ impl PendingProposals {
         }
     }
 
-    /// Handles the refusal of a proposal by the leader `by`, which did not write it.
-    pub fn refuse(&self, number: u64, by: LeaderTerm, refusal: Refusal) {
+    /// Handles the refusal of a proposal by the leader `leader`, which did not write it.
+    pub fn refuse(&self, number: u64, leader: LeaderTerm, refusal: Refusal) {
         let mut table = self.table.lock();
-        let Some(slot) = table.slot(number).filter(|slot| slot.sent == Some(by)) else { return };
+        let Some(slot) = table.slot(number).filter(|slot| slot.sent == Some(leader)) else { return };
+
         match refusal {
             Refusal::NotLeader => {
                 slot.sent = None;
@@ -221,6 +239,7 @@ impl PendingProposals {
         let waker = {
             let mut table = self.table.lock();
             table.led = leader_term;
+
             let first = table.first;
             let mut lost = Vec::new();
             for (slot, number) in table.slots.iter_mut().zip(first..) {
@@ -234,14 +253,15 @@ impl PendingProposals {
             table.again.extend(lost);
             table.sender.take()
         };
+
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
     /// Returns the unanswered proposals sent for this leadership. Call it before starting a new
-    /// stream, and pass the result to [`PendingProposals::send_again`] once the entries of the previous stream are
-    /// applied.
+    /// stream, and pass the result to [`PendingProposals::send_again`] once the entries of the
+    /// previous stream are applied.
     pub fn sent_to(&self, leader_term: LeaderTerm) -> Vec<u64> {
         let table = self.table.lock();
         let numbered = table.slots.iter().zip(table.first..);
@@ -250,18 +270,21 @@ impl PendingProposals {
         sent.map(|(_, number)| number).collect()
     }
 
-    /// Sends those of these proposals again that are still unanswered. The leader `by` certainly
-    /// did not write them.
-    pub fn send_again(&self, numbers: &[u64], by: LeaderTerm) {
+    /// Sends those of these proposals again that are still unanswered. The leader `leader`
+    /// certainly did not write them.
+    pub fn send_again(&self, numbers: &[u64], leader: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
             for number in numbers {
-                let Some(slot) = table.slot(*number).filter(|slot| slot.sent == Some(by)) else { continue };
+                let Some(slot) = table.slot(*number).filter(|slot| slot.sent == Some(leader)) else {
+                    continue;
+                };
                 slot.sent = None;
                 table.again.push_back(*number);
             }
             table.sender.take()
         };
+
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -277,6 +300,7 @@ impl PendingProposals {
             table.close_up();
             sent
         };
+
         for slot in sent {
             slot.answer(Err(Unavailable::LeaderChanged));
         }
@@ -290,8 +314,11 @@ impl PendingProposals {
             let mut table = self.table.lock();
             let next = table.first + table.slots.len() as u64;
             table.marks.push_back((now_ms, next));
-            while let Some(&(_, number)) =
-                table.marks.front().filter(|(then, _)| now_ms.saturating_sub(*then) >= self.timeout_ms)
+
+            while let Some(&(_, number)) = table
+                .marks
+                .front()
+                .filter(|(marked_ms, _)| now_ms.saturating_sub(*marked_ms) >= self.timeout_ms)
             {
                 table.marks.pop_front();
                 while table.first < number
@@ -303,6 +330,7 @@ impl PendingProposals {
             }
             table.close_up();
         }
+
         for slot in expired {
             slot.answer(Err(Unavailable::TimedOut));
         }
@@ -311,13 +339,13 @@ impl PendingProposals {
 
 impl Table {
     fn slot(&mut self, number: u64) -> Option<&mut Slot> {
-        let at = usize::try_from(number.checked_sub(self.first)?).ok()?;
-        self.slots.get_mut(at)?.as_mut()
+        let offset = usize::try_from(number.checked_sub(self.first)?).ok()?;
+        self.slots.get_mut(offset)?.as_mut()
     }
 
     fn remove(&mut self, number: u64) -> Option<Slot> {
-        let at = usize::try_from(number.checked_sub(self.first)?).ok()?;
-        let slot = self.slots.get_mut(at)?.take();
+        let offset = usize::try_from(number.checked_sub(self.first)?).ok()?;
+        let slot = self.slots.get_mut(offset)?.take();
         self.close_up();
         slot
     }
@@ -339,6 +367,7 @@ impl Table {
         if leader_term < self.led {
             return batch;
         }
+
         let end = self.first + self.slots.len() as u64;
         while bytes < BATCH_BYTES {
             let number = match self.again.pop_front() {
@@ -349,17 +378,19 @@ impl Table {
                 }
                 None => break,
             };
+
             let Some(slot) = self.slot(number) else { continue };
             if slot.tell.is_closed() {
                 // The proposal was not written, and its caller is gone.
                 drop(self.remove(number));
                 continue;
             }
+
             let is_first = slot.sent.replace(leader_term).is_none();
-            let is_recognised = slot.has_run;
+            let has_run = slot.has_run;
             bytes += slot.proposal.len();
             batch.push(Outgoing { proposal: slot.proposal.clone(), deferrable: slot.deferrable });
-            if is_first && is_recognised && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
+            if is_first && has_run && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
                 self.again.push_back(number);
             }
         }

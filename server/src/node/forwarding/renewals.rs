@@ -35,8 +35,8 @@ impl<T> Default for RenewalBatch<T> {
 impl<T> RenewalBatch<T> {
     /// Adds renewals, and returns the receiver of their outcome.
     pub fn add(&mut self, ids: &[LeaseId]) -> oneshot::Receiver<Result<T, Unavailable>> {
-        let (told, outcome) = oneshot::channel();
-        self.0.push(Renewals { ids: ids.to_vec(), told });
+        let (responder, outcome) = oneshot::channel();
+        self.0.push(Renewals { ids: ids.to_vec(), told: responder });
         outcome
     }
 
@@ -51,12 +51,13 @@ impl<T> RenewalBatch<T> {
 
     /// Removes and returns the renewals for the next request. The rest stays for the one after it.
     pub fn take(&mut self) -> Vec<Renewals<T>> {
-        let mut ids = 0;
-        let full = self.0.iter().position(|renewals| {
-            ids += renewals.ids.len();
-            ids >= AT_ONCE
+        let mut count = 0;
+        let last_included = self.0.iter().position(|renewals| {
+            count += renewals.ids.len();
+            count >= AT_ONCE
         });
-        match full {
+
+        match last_included {
             Some(last) => self.0.drain(..=last).collect(),
             None => std::mem::take(&mut self.0),
         }
@@ -68,13 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_has_a_bound_and_leaves_the_rest_for_the_next() {
-        let mut gathered = RenewalBatch::<()>::default();
+    fn take_limits_the_batch_and_keeps_the_rest() {
+        let mut batch = RenewalBatch::<()>::default();
         for count in [1, AT_ONCE, 1] {
-            gathered.add(&vec![LeaseId(7); count]);
+            batch.add(&vec![LeaseId(7); count]);
         }
-        assert_eq!(gathered.take().len(), 2);
-        assert_eq!(gathered.take().len(), 1);
-        assert!(gathered.is_empty() && gathered.take().is_empty());
+
+        assert_eq!(batch.take().len(), 2);
+        assert_eq!(batch.take().len(), 1);
+        assert!(batch.is_empty() && batch.take().is_empty());
     }
 }

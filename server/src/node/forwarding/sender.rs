@@ -1,5 +1,5 @@
 //! The task that sends this member's proposals to the leader, which may be this member itself. It
-//! decides when and to which member; the pending track the outcomes.
+//! decides when and to which member; `PendingProposals` tracks the outcomes.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::REFUSALS_MAX;
-use super::leader_stream::questions;
+use super::leader_stream::request_channel;
 use super::pending::{Outgoing, PendingProposals, Refusal};
 use crate::clock::Clock;
 use crate::peers::{Lane, Peers};
@@ -57,10 +57,10 @@ impl Sender {
     async fn send(&self, leadership: &mut watch::Receiver<Leadership>) {
         let mut failed = None;
         loop {
-            let now = *leadership.borrow_and_update();
+            let current = *leadership.borrow_and_update();
             let sending = async {
-                match now.leader_term() {
-                    Some(leader_term) if now.here => self.propose(leader_term).await,
+                match current.leader_term() {
+                    Some(leader_term) if current.here => self.propose(leader_term).await,
                     Some(leader_term) if leader_term.member != self.peers.own().0 => {
                         let Err(status) = self.stay_connected(leader_term, failed == Some(leader_term)).await;
                         failed = Some(leader_term);
@@ -71,11 +71,13 @@ impl Sender {
                 }
                 tokio::time::sleep(PAUSE).await;
             };
-            let another =
-                |other: &Leadership| (other.leader_term(), other.here) != (now.leader_term(), now.here);
+
+            let has_changed = |other: &Leadership| {
+                (other.leader_term(), other.here) != (current.leader_term(), current.here)
+            };
             tokio::select! {
                 biased;
-                changed = leadership.wait_for(another) => if changed.is_err() { return },
+                changed = leadership.wait_for(has_changed) => if changed.is_err() { return },
                 () = sending => {}
             }
         }
@@ -84,11 +86,13 @@ impl Sender {
     /// Forwards proposals until either connection to the leader fails. An idle stream watches the
     /// one for renewals and reads, so that the stream of proposals tells the leader that both work.
     async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
-        let (_open, requests) = questions();
+        let (_open, requests) = request_channel();
         let request = self.peers.address(leader_term.member, requests);
         let mut client = self.client(leader_term, Lane::Forwarding)?;
         let mut idle: BoxFuture<'_, _> = Box::pin(client.read_index(request));
-        // The first attempt opens both streams at once, because writes wait for it after an election.
+
+        // The first attempt opens both streams at once, because writes wait for it after an
+        // election.
         if is_retry {
             let opened = idle.await?;
             idle = Box::pin(std::future::ready(Ok(opened)));
@@ -96,7 +100,7 @@ impl Sender {
 
         let watching = async {
             idle.await?.into_inner().message().await?;
-            Err(Status::unavailable("the leader ended the stream"))
+            Err(Status::unavailable("the leader closed the stream"))
         };
         tokio::select! {
             biased;
@@ -109,25 +113,27 @@ impl Sender {
         let channel = self.peers.channel(leader_term.member, lane);
         channel
             .map(ForwardingClient::new)
-            .ok_or_else(|| Status::unavailable("the leader's address is not known"))
+            .ok_or_else(|| Status::unavailable("the leader's address is unknown"))
     }
 
     /// Sends proposals to a leader on another member until that fails.
     async fn forward(&self, leader_term: LeaderTerm) -> Result<Infallible, Status> {
         let mut client = self.client(leader_term, Lane::Bulk)?;
-        let doubtful = self.pending.sent_to(leader_term);
+        let unconfirmed = self.pending.sent_to(leader_term);
         let pending = self.pending.clone();
         let batches = stream::poll_fn(move |context| {
             let batch = pending.poll_batch(leader_term, context);
             batch.map(|batch| Some(message(leader_term, batch)))
         });
+
         // The connection owns the stream, which must end with this call.
         let (_open, closed) = oneshot::channel::<()>();
         let request = self.peers.address(leader_term.member, batches.take_until(closed));
         let mut refusals = client.propose(request).await?.into_inner();
-        let begun = refusals.message().await?.filter(|first| first.term == leader_term.term);
-        let end = begun.and_then(|first| first.earlier_end);
-        let end = end.ok_or_else(|| Status::unavailable("it leads in another term"))?;
+
+        let handshake = refusals.message().await?.filter(|first| first.term == leader_term.term);
+        let end = handshake.and_then(|first| first.earlier_end);
+        let end = end.ok_or_else(|| Status::unavailable("the leader is in a different term"))?;
         let _link = self.consensus.link(leader_term.member);
 
         let refused = async {
@@ -136,37 +142,37 @@ impl Sender {
                     break;
                 }
             }
-            Err(Status::unavailable("it does not lead any more"))
+            Err(Status::unavailable("the peer is no longer the leader"))
         };
         tokio::select! {
             biased;
             failure = refused => failure,
-            never = self.resolve_doubtful(doubtful, leader_term, end) => match never {},
+            never = self.resolve_doubtful(unconfirmed, leader_term, end) => match never {},
         }
     }
 
     /// Handles refusals. Returns false if the member does not lead.
-    fn refuse(&self, refused: Vec<RefusedProposal>, by: LeaderTerm) -> bool {
-        let mut leads = true;
+    fn refuse(&self, refused: Vec<RefusedProposal>, leader: LeaderTerm) -> bool {
+        let mut is_leader = true;
         for proposal in refused {
             let refusal = match proposal.reason() {
                 Reason::Busy => Refusal::Busy,
                 Reason::Unknown | Reason::NotLeader => {
-                    leads = false;
+                    is_leader = false;
                     Refusal::NotLeader
                 }
             };
-            self.pending.refuse(proposal.number, by, refusal);
+            self.pending.refuse(proposal.number, leader, refusal);
         }
-        leads
+        is_leader
     }
 
     /// Waits until this member has applied the log up to `end`, then sends again what an earlier
     /// stream sent without effect. Never returns, so that the caller's `select!` goes on with its
     /// other branches.
-    async fn resolve_doubtful(&self, doubtful: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
-        if !doubtful.is_empty() && self.consensus.applied().wait_for(|at| *at >= end).await.is_ok() {
-            self.pending.send_again(&doubtful, leader_term);
+    async fn resolve_doubtful(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
+        if !unconfirmed.is_empty() && self.consensus.applied().wait_for(|index| *index >= end).await.is_ok() {
+            self.pending.send_again(&unconfirmed, leader_term);
         }
         std::future::pending().await
     }
@@ -174,23 +180,29 @@ impl Sender {
     /// Proposes on this member, which leads now, what was queued before. Returns when a proposal is
     /// refused.
     async fn propose(&self, leader_term: LeaderTerm) {
-        let doubtful = self.pending.sent_to(leader_term);
+        let unconfirmed = self.pending.sent_to(leader_term);
         let end = match self.consensus.leader_log_end().await {
             Ok((term, end)) if term == leader_term.term => end,
             Ok(_) | Err(_) => return,
         };
-        let (refuse, mut refused) = mpsc::channel(REFUSALS_MAX);
+
+        let (refusal_sender, mut refusals) = mpsc::channel(REFUSALS_MAX);
         let proposing = async {
             loop {
                 for Outgoing { proposal, .. } in
                     poll_fn(|context| self.pending.poll_batch(leader_term, context)).await
                 {
                     let Some(trailer) = ProposalTrailer::of(&proposal) else { continue };
-                    // The pending already hold the reserved capacity.
-                    let held = Box::new(());
+                    // `PendingProposals` already holds the reserved capacity.
+                    let reservation = Box::new(());
                     let number = trailer.number;
-                    let proposed =
-                        self.consensus.propose_for(leader_term, Proposal(proposal), number, &refuse, held);
+                    let proposed = self.consensus.propose_for(
+                        leader_term,
+                        Proposal(proposal),
+                        number,
+                        &refusal_sender,
+                        reservation,
+                    );
                     match proposed {
                         Ok(()) => {}
                         Err(Unavailable::Stopped) => return,
@@ -199,15 +211,16 @@ impl Sender {
                 }
             }
         };
+
         tokio::select! {
             biased;
-            Some(number) = refused.recv() => {
+            Some(number) = refusals.recv() => {
                 self.pending.refuse(number, leader_term, Refusal::NotLeader);
-                while let Ok(number) = refused.try_recv() {
+                while let Ok(number) = refusals.try_recv() {
                     self.pending.refuse(number, leader_term, Refusal::NotLeader);
                 }
             }
-            never = self.resolve_doubtful(doubtful, leader_term, end) => match never {},
+            never = self.resolve_doubtful(unconfirmed, leader_term, end) => match never {},
             () = proposing => {}
         }
     }

@@ -61,7 +61,7 @@ impl Service {
 }
 
 fn unanswered(error: impl Into<Error>) -> Status {
-    Status::unavailable(format!("tenure: not answered as leader: {:?}", error.into()))
+    Status::unavailable(format!("tenure: the leader cannot serve the forwarded request: {:?}", error.into()))
 }
 
 #[tonic::async_trait]
@@ -74,24 +74,35 @@ impl Forwarding for Service {
         request: Request<Streaming<ForwardedProposals>>,
     ) -> Result<Response<Self::ProposeStream>, Status> {
         let from = self.caller(&request)?;
-        let turn = self.turns.lock().entry(from).or_default().clone();
-        let (number, (term, end)) = {
-            let mut last = turn.lock().await;
-            *last += 1;
-            (*last, self.parts.consensus.leader_log_end().await.map_err(unanswered)?)
+        let latest_generation = self.turns.lock().entry(from).or_default().clone();
+        let (generation, (term, end)) = {
+            let mut latest = latest_generation.lock().await;
+            *latest += 1;
+            (*latest, self.parts.consensus.leader_log_end().await.map_err(unanswered)?)
         };
-        let (refuse, refused) = mpsc::channel(REFUSALS_MAX);
+
+        let (refusal_sender, refused) = mpsc::channel(REFUSALS_MAX);
         let parts = self.parts.clone();
         let batches = request.into_inner();
         let _link = parts.consensus.link(from);
-        let proposing = Proposing { parts, _link, from, turn, number, batches, refuse, refused };
+        let proposals = Proposing {
+            parts,
+            _link,
+            from,
+            turn: latest_generation,
+            number: generation,
+            batches,
+            refuse: refusal_sender,
+            refused,
+        };
+
         let first = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
-        let refusals = stream::unfold(Some(proposing), |proposing| async move {
-            let mut proposing = proposing?;
-            match proposing.next().await {
+        let refusals = stream::unfold(Some(proposals), |proposals| async move {
+            let mut proposals = proposals?;
+            match proposals.next().await {
                 Ok(Some(refused)) => {
                     let refused = RefusedProposals { refused, ..RefusedProposals::default() };
-                    Some((Ok(refused), Some(proposing)))
+                    Some((Ok(refused), Some(proposals)))
                 }
                 Ok(None) => None,
                 Err(status) => Some((Err(status), None)),
@@ -107,16 +118,17 @@ impl Forwarding for Service {
         request: Request<Streaming<ReadIndexRequest>>,
     ) -> Result<Response<Self::ReadIndexStream>, Status> {
         self.caller(&request)?;
+
         let parts = self.parts.clone();
-        let answers = request.into_inner().then(move |asked| {
+        let responses = request.into_inner().then(move |message| {
             let parts = parts.clone();
             async move {
-                asked?;
+                message?;
                 let index = parts.read_index.index_here().await.map_err(unanswered)?;
                 Ok(ReadIndexResponse { index })
             }
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     type RenewStream = Answers<RenewResponse>;
@@ -126,16 +138,17 @@ impl Forwarding for Service {
         request: Request<Streaming<RenewRequest>>,
     ) -> Result<Response<Self::RenewStream>, Status> {
         self.caller(&request)?;
+
         let parts = self.parts.clone();
-        let answers = request.into_inner().then(move |asked| {
+        let responses = request.into_inner().then(move |message| {
             let parts = parts.clone();
             async move {
-                let ids: Vec<LeaseId> = asked?.ids.into_iter().map(LeaseId).collect();
+                let ids: Vec<LeaseId> = message?.ids.into_iter().map(LeaseId).collect();
                 let ttls = parts.leases.renew_here(&ids).await.map_err(unanswered)?;
                 Ok(RenewResponse { ttls: ttls.into_iter().map(|ttl| ttl.unwrap_or(-1)).collect() })
             }
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn renew_patiently(
@@ -212,24 +225,32 @@ impl Proposing {
 
     /// Proposes a batch. Returns the numbers of the proposals that exceed the limits.
     async fn propose(&self, batch: ForwardedProposals) -> Result<Vec<u64>, Status> {
-        let last = self.turn.lock().await;
-        if *last != self.number {
-            return Err(Status::aborted("tenure: a later stream of proposals took over"));
+        let latest = self.turn.lock().await;
+        if *latest != self.number {
+            return Err(Status::aborted("tenure: the proposal stream was replaced by a newer one"));
         }
+
         let leader_term = LeaderTerm { term: batch.term, member: self.parts.peers.own().0 };
         let mut busy = Vec::new();
         for (payload, position) in batch.payloads.into_iter().zip(0..) {
             let number = self.trailer(&payload)?;
-            let Ok(held) = self.parts.writer.hold(Proposal(payload.clone())) else {
+            let Ok(reservation) = self.parts.writer.hold(Proposal(payload.clone())) else {
                 busy.push(number);
                 continue;
             };
+
             if batch.deferrable.binary_search(&position).is_ok() {
-                tokio::spawn(self.propose_later(leader_term, Proposal(payload), number, held));
+                tokio::spawn(self.propose_later(leader_term, Proposal(payload), number, reservation));
                 continue;
             }
-            let proposed =
-                self.parts.consensus.propose_for(leader_term, Proposal(payload), number, &self.refuse, held);
+
+            let proposed = self.parts.consensus.propose_for(
+                leader_term,
+                Proposal(payload),
+                number,
+                &self.refuse,
+                reservation,
+            );
             match proposed {
                 Err(Unavailable::Busy) => busy.push(number),
                 proposed => proposed.map_err(unanswered)?,
@@ -245,18 +266,20 @@ impl Proposing {
         leader_term: LeaderTerm,
         proposal: Proposal,
         number: u64,
-        held: Held,
+        reservation: Held,
     ) -> impl Future<Output = ()> + use<> {
         let parts = self.parts.clone();
-        let turn = self.turn.clone();
-        let stream = self.number;
-        let refuse = self.refuse.clone();
+        let latest_generation = self.turn.clone();
+        let generation = self.number;
+        let refusal_sender = self.refuse.clone();
+
         async move {
             parts.writer.linger().await;
-            let last = turn.lock().await;
-            if *last == stream {
+            let latest = latest_generation.lock().await;
+            if *latest == generation {
                 // Fails only if this member is stopping.
-                let _ = parts.consensus.propose_for(leader_term, proposal, number, &refuse, held);
+                let _ =
+                    parts.consensus.propose_for(leader_term, proposal, number, &refusal_sender, reservation);
             }
         }
     }
@@ -267,7 +290,7 @@ impl Proposing {
         let trailer = ProposalTrailer::of(payload).filter(|trailer| trailer.member == self.from);
         let trailer = trailer.filter(|_| Proposal::is_command(payload)).ok_or_else(|| {
             Status::invalid_argument(
-                "tenure: a forwarded proposal is not a command with its sender's trailer",
+                "tenure: invalid forwarded proposal: expected a command with the sender's trailer",
             )
         })?;
         Ok(trailer.number)

@@ -1,5 +1,4 @@
-//! Tests of the pending alone: the order, time and target of sending, and the outcomes reported to
-//! callers.
+//! Tests of `PendingProposals`: when and where proposals are sent, and the outcomes for callers.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -24,13 +23,13 @@ fn pending() -> PendingProposals {
     PendingProposals::new(MEMBER, 1_000, true, TIMEOUT_MS)
 }
 
-fn add(pending: &PendingProposals, what: &[u8]) -> oneshot::Receiver<Outcome> {
-    pending.add(what.to_vec(), Box::new(()))
+fn add(pending: &PendingProposals, payload: &[u8]) -> oneshot::Receiver<Outcome> {
+    pending.add(payload.to_vec(), Box::new(()))
 }
 
 /// Returns the proposals that are sent now, each with its number.
-fn sent(pending: &PendingProposals, to: LeaderTerm) -> Vec<(Vec<u8>, u64)> {
-    let batch = pending.poll_batch(to, &mut Context::from_waker(Waker::noop()));
+fn sent(pending: &PendingProposals, leader: LeaderTerm) -> Vec<(Vec<u8>, u64)> {
+    let batch = pending.poll_batch(leader, &mut Context::from_waker(Waker::noop()));
     let Poll::Ready(batch) = batch else { return Vec::new() };
     let read = |Outgoing { proposal: bytes, .. }| {
         let trailer = ProposalTrailer::of(&bytes).unwrap();
@@ -48,22 +47,25 @@ fn reply(index: u64) -> Reply {
     Reply { answer: Ok(Response::MemberPublished), revision: Revision(1), index, deferred: None }
 }
 
-fn index(told: &mut oneshot::Receiver<Outcome>) -> Option<Result<u64, Unavailable>> {
-    Some(told.try_recv().ok()?.map(|reply| reply.index))
+fn index(receiver: &mut oneshot::Receiver<Outcome>) -> Option<Result<u64, Unavailable>> {
+    Some(receiver.try_recv().ok()?.map(|reply| reply.index))
 }
 
 #[test]
-fn what_gathered_goes_once_in_its_order_and_is_answered_by_number() {
+fn proposals_are_sent_once_in_order_and_completed_by_number() {
     let pending = pending();
     let mut a = add(&pending, b"a");
     let mut b = add(&pending, b"b");
+
     let batch = sent(&pending, FIRST);
     assert_eq!(names(&batch), ["a", "b"]);
     assert!(sent(&pending, FIRST).is_empty());
+
     pending.answer(batch[1].1, reply(8));
     assert_eq!((index(&mut a), index(&mut b)), (None, Some(Ok(8))));
     pending.answer(batch[0].1, reply(9));
     assert_eq!(index(&mut a), Some(Ok(9)));
+
     // An old entry that is applied again matches no proposal.
     pending.answer(batch[0].1, reply(10));
     pending.answer(7, reply(11));
@@ -71,78 +73,91 @@ fn what_gathered_goes_once_in_its_order_and_is_answered_by_number() {
 }
 
 #[test]
-fn only_what_may_be_delayed_is_marked_also_when_it_is_sent_again() {
+fn deferrable_flag_survives_a_resend() {
     let pending = pending();
-    let told =
+    let receiver =
         [add(&pending, b"a"), pending.add_deferrable(b"b".to_vec(), Box::new(())), add(&pending, b"c")];
-    let marks = |to| match pending.poll_batch(to, &mut Context::from_waker(Waker::noop())) {
+    let deferrable_flags = |leader| match pending.poll_batch(leader, &mut Context::from_waker(Waker::noop()))
+    {
         Poll::Ready(batch) => batch.iter().map(|outgoing| outgoing.deferrable).collect(),
         Poll::Pending => Vec::new(),
     };
-    assert_eq!(marks(FIRST), [false, true, false]);
+
+    assert_eq!(deferrable_flags(FIRST), [false, true, false]);
     pending.leader_term_began(SECOND);
-    assert_eq!(marks(SECOND), [false, true, false]);
-    drop(told);
+    assert_eq!(deferrable_flags(SECOND), [false, true, false]);
+    drop(receiver);
 }
 
 #[test]
-fn a_new_leaders_first_entry_has_what_was_lost_sent_again_and_nothing_else() {
+fn new_term_resends_only_lost_proposals() {
     let pending = pending();
-    let (mut a, mut b, mut c) = (add(&pending, b"a"), add(&pending, b"b"), add(&pending, b"c"));
+    let mut a = add(&pending, b"a");
+    let mut b = add(&pending, b"b");
+    let mut c = add(&pending, b"c");
     let batch = sent(&pending, FIRST);
     pending.answer(batch[0].1, reply(5));
+
     // The first leader may still write the others, so they are not sent yet.
     assert!(sent(&pending, SECOND).is_empty());
     let _d = add(&pending, b"d");
     assert_eq!(names(&sent(&pending, SECOND)), ["d"]);
+
     pending.leader_term_began(SECOND);
-    assert!(sent(&pending, FIRST).is_empty(), "the earlier leader gets nothing any more");
-    let again = sent(&pending, SECOND);
-    assert_eq!(names(&again), ["b", "c"]);
-    assert_eq!(again[0].1, batch[1].1);
+    assert!(sent(&pending, FIRST).is_empty(), "nothing is sent to the previous leader");
+    let resent = sent(&pending, SECOND);
+    assert_eq!(names(&resent), ["b", "c"]);
+    assert_eq!(resent[0].1, batch[1].1);
+
     // A late refusal by the earlier leader is ignored.
     pending.refuse(batch[1].1, FIRST, Refusal::Busy);
     assert!(sent(&pending, SECOND).is_empty());
-    pending.answer(again[0].1, reply(6));
-    pending.answer(again[1].1, reply(7));
+
+    pending.answer(resent[0].1, reply(6));
+    pending.answer(resent[1].1, reply(7));
     assert_eq!((index(&mut a), index(&mut b), index(&mut c)), (Some(Ok(5)), Some(Ok(6)), Some(Ok(7))));
 }
 
 #[test]
-fn what_a_broken_stream_lost_is_sent_again_to_the_same_leader_and_what_it_brought_is_not() {
+fn broken_stream_resends_only_unapplied_proposals() {
     let pending = pending();
     let _a = add(&pending, b"a");
     let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
-    let doubtful = pending.sent_to(FIRST);
-    assert_eq!(doubtful, [batch[0].1, batch[1].1]);
+    let unconfirmed = pending.sent_to(FIRST);
+    assert_eq!(unconfirmed, [batch[0].1, batch[1].1]);
+
     let _c = add(&pending, b"c");
     assert_eq!(names(&sent(&pending, FIRST)), ["c"]);
+
     pending.answer(batch[1].1, reply(4));
-    pending.send_again(&doubtful, FIRST);
+    pending.send_again(&unconfirmed, FIRST);
     assert_eq!(index(&mut b), Some(Ok(4)));
     assert_eq!(names(&sent(&pending, FIRST)), ["a"]);
+
     // The proposals may have gone to another leader meanwhile, which this does not affect.
     pending.leader_term_began(SECOND);
     assert_eq!(names(&sent(&pending, SECOND)), ["a", "c"]);
-    pending.send_again(&doubtful, FIRST);
+    pending.send_again(&unconfirmed, FIRST);
     assert!(sent(&pending, SECOND).is_empty());
 }
 
 #[test]
-fn a_refusal_is_an_answer_only_when_no_other_leader_could_help() {
+fn busy_refusal_fails_and_not_leader_refusal_retries() {
     let pending = pending();
     let mut a = add(&pending, b"a");
     let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
+
     pending.refuse(batch[0].1, FIRST, Refusal::NotLeader);
     pending.refuse(batch[1].1, FIRST, Refusal::Busy);
+
     assert_eq!((index(&mut a), index(&mut b)), (None, Some(Err(Unavailable::Busy))));
     assert_eq!(names(&sent(&pending, SECOND)), ["a"]);
 }
 
 #[test]
-fn what_nobody_waits_for_is_not_sent() {
+fn cancelled_proposal_is_not_sent() {
     let pending = pending();
     drop(add(&pending, b"a"));
     let _b = add(&pending, b"b");
@@ -150,69 +165,78 @@ fn what_nobody_waits_for_is_not_sent() {
 }
 
 #[test]
-fn entries_passed_over_leave_the_outcome_of_what_was_sent_unknown() {
+fn snapshot_restore_fails_only_sent_proposals() {
     let pending = pending();
     let mut a = add(&pending, b"a");
     assert_eq!(names(&sent(&pending, FIRST)), ["a"]);
     let mut b = add(&pending, b"b");
+
     pending.restored();
     assert_eq!((index(&mut a), index(&mut b)), (Some(Err(Unavailable::LeaderChanged)), None));
     assert_eq!(names(&sent(&pending, FIRST)), ["b"]);
 }
 
 #[test]
-fn after_the_timeout_it_is_over_sent_or_not() {
+fn sent_and_unsent_proposals_time_out() {
     let pending = pending();
     let mut a = add(&pending, b"a");
     let mut b = add(&pending, b"b");
     assert_eq!(names(&sent(&pending, FIRST)), ["a", "b"]);
     pending.refuse(1_000 >> 1, FIRST, Refusal::NotLeader);
+
     let mut c = add(&pending, b"c");
     pending.expire(5);
     let mut d = add(&pending, b"d");
     pending.expire(5 + TIMEOUT_MS - 1);
     assert_eq!(index(&mut a), None);
+
     pending.expire(5 + TIMEOUT_MS);
-    for told in [&mut a, &mut b, &mut c] {
-        assert_eq!(index(told), Some(Err(Unavailable::TimedOut)));
+    for receiver in [&mut a, &mut b, &mut c] {
+        assert_eq!(index(receiver), Some(Err(Unavailable::TimedOut)));
     }
     assert_eq!(index(&mut d), None);
     assert_eq!(names(&sent(&pending, SECOND)), ["d"]);
 }
 
 #[test]
-fn a_repetition_that_was_passed_over_leaves_the_outcome_unknown_if_nobody_was_answered() {
+fn skipped_duplicate_fails_a_still_pending_proposal() {
     let pending = pending();
     let mut a = add(&pending, b"a");
     let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
+
     pending.answer(batch[0].1, reply(5));
     for (_, number) in &batch {
         pending.skipped(*number, SkipReason::Repeated);
     }
+
     assert_eq!((index(&mut a), index(&mut b)), (Some(Ok(5)), Some(Err(Unavailable::LeaderChanged))));
 }
 
 #[test]
-fn what_was_encoded_before_the_level_was_raised_is_sent_again_once_with_a_run() {
+fn proposal_without_run_id_is_resent_once_with_one() {
     let pending = PendingProposals::new(MEMBER, 1_000, false, TIMEOUT_MS);
-    let _told = [add(&pending, b"a"), add(&pending, b"b")];
+    let _receivers = [add(&pending, b"a"), add(&pending, b"b")];
     let poll = || match pending.poll_batch(FIRST, &mut Context::from_waker(Waker::noop())) {
         Poll::Ready(batch) => batch.into_iter().map(|outgoing| outgoing.proposal).collect(),
         Poll::Pending => Vec::new(),
     };
+
     let first: Vec<Bytes> = poll();
     assert_eq!(first.iter().map(Bytes::len).collect::<Vec<_>>(), [1 + ProposalTrailer::BYTES; 2]);
     let numbers: Vec<u64> =
         first.iter().map(|proposal| ProposalTrailer::of(proposal).unwrap().number).collect();
+
     pending.skipped(numbers[0], SkipReason::WithoutRun);
-    let again = poll();
-    assert_eq!(again.len(), 1);
-    assert_eq!(again[0].len(), 1 + ProposalTrailer::ID_BYTES);
-    assert_eq!(ProposalTrailer::of(&again[0]).unwrap().number, numbers[0]);
+    let resent = poll();
+    assert_eq!(resent.len(), 1);
+    assert_eq!(resent[0].len(), 1 + ProposalTrailer::ID_BYTES);
+    assert_eq!(ProposalTrailer::of(&resent[0]).unwrap().number, numbers[0]);
+
     // Another copy without a run does not affect the proposal that has one.
     pending.skipped(numbers[0], SkipReason::WithoutRun);
     assert!(poll().is_empty());
+
     let _c = add(&pending, b"c");
     assert_eq!(poll()[0].len(), 1 + ProposalTrailer::ID_BYTES);
 }
@@ -226,24 +250,27 @@ impl ArcWake for Count {
 }
 
 #[test]
-fn a_sender_that_waits_is_woken_once_for_all_that_gather() {
+fn sender_is_woken_once_per_batch() {
     let pending = pending();
     let woken = Arc::new(Count(AtomicUsize::new(0)));
     let waker = futures::task::waker(woken.clone());
     assert!(pending.poll_batch(FIRST, &mut Context::from_waker(&waker)).is_pending());
-    let _told = [add(&pending, b"a"), add(&pending, b"b"), add(&pending, b"c")];
+
+    let _receivers = [add(&pending, b"a"), add(&pending, b"b"), add(&pending, b"c")];
     assert_eq!(woken.0.load(Ordering::SeqCst), 1);
     assert_eq!(sent(&pending, FIRST).len(), 3);
 }
 
 #[test]
-fn a_share_of_what_may_be_under_way_is_held_until_the_outcome_is_known() {
+fn reservation_is_held_until_the_outcome_is_known() {
     let pending = pending();
-    let held = Arc::new(());
-    let told = pending.add(b"a".to_vec(), Box::new(held.clone()));
+    let reservation = Arc::new(());
+    let receiver = pending.add(b"a".to_vec(), Box::new(reservation.clone()));
     let batch = sent(&pending, FIRST);
-    drop(told);
-    assert_eq!(Arc::strong_count(&held), 2, "whoever asked went away, but it may yet be written");
+
+    drop(receiver);
+    assert_eq!(Arc::strong_count(&reservation), 2, "a cancelled proposal may still be written");
+
     pending.answer(batch[0].1, reply(5));
-    assert_eq!(Arc::strong_count(&held), 1);
+    assert_eq!(Arc::strong_count(&reservation), 1);
 }

@@ -1,4 +1,5 @@
-//! Computes a checksum of stored records in steps on blocking threads. It stops when it is cancelled.
+//! Computes a checksum of stored records in steps on blocking threads. It stops when it is
+//! cancelled.
 
 use std::sync::Arc;
 
@@ -46,9 +47,9 @@ impl Walk {
 
     /// Returns the checksum and the number of records in it.
     pub async fn finish(mut self, users: Users) -> Result<(u32, u64), Fatal> {
-        let mut more = true;
-        while more {
-            (more, self) = step(move || Ok((self.add_chunk(users)?, self))).await?;
+        let mut has_more = true;
+        while has_more {
+            (has_more, self) = step(move || Ok((self.add_chunk(users)?, self))).await?;
         }
 
         crate::bulk::discard(self.scan);
@@ -58,15 +59,15 @@ impl Walk {
     /// Returns whether there is more.
     fn add_chunk(&mut self, users: Users) -> Result<bool, Fatal> {
         let chunk = self.scan.chunk(RECORDS_AT_ONCE, BYTES_AT_ONCE)?;
-        for (place, record) in chunk.records {
-            if !self.selection.counts(&self.view.machine(), place, &record)? {
+        for (record_id, record) in chunk.records {
+            if !self.selection.counts(&self.view.machine(), record_id, &record)? {
                 continue;
             }
 
             self.records += 1;
             match users {
-                Users::Included => self.sum.add(place, &record),
-                Users::Omitted => self.sum.add(place, changed_by::without_user(&record)),
+                Users::Included => self.sum.add(record_id, &record),
+                Users::Omitted => self.sum.add(record_id, changed_by::without_user(&record)),
             }
         }
         Ok(chunk.next.is_some())

@@ -93,7 +93,8 @@ impl LargeChanges {
                 tokio::time::sleep(LINGER).await;
                 self.free_if(|entry| {
                     let is_in_use = entry.is_in_use();
-                    !std::mem::replace(&mut entry.recently_used, is_in_use) && !is_in_use
+                    let was_used = std::mem::replace(&mut entry.recently_used, is_in_use);
+                    !was_used && !is_in_use
                 });
             }
         }

@@ -1,4 +1,4 @@
-//! The leader's work for leases: it counts their time and removes those that have expired.
+//! The leader's work for leases: it tracks their deadlines and removes those that have expired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const CHECKPOINTS_AT_ONCE: usize = 1_000;
 /// wrongly count the TTL from the response instead of the request, if the response took no longer
 /// than this.
 const GRACE_MS: u64 = 200;
-/// Maximum pause between two turns when many leases are due.
+/// Maximum pause between two batches when many leases are due.
 const REST_MAX: Duration = Duration::from_millis(200);
 /// Delay after a removal could not be proposed.
 const RETRY: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub struct SharedLessor {
     stalls: Mutex<Stalls>,
     view: Arc<View>,
     clock: Arc<dyn Clock>,
-    /// Wakes the count task when the next deadline may have become earlier.
+    /// Wakes the expiry task when the next deadline may have become earlier.
     pub(super) nearer: Notify,
     /// Wakes renewals that wait for the outcome of a removal.
     pub(super) settled: Notify,
@@ -49,15 +49,22 @@ pub struct SharedLessor {
 
 impl SharedLessor {
     /// Starts with the leases that the view contains. Call it before the effects of any later entry
-    /// are followed.
+    /// are applied.
     pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
         let lessor = Mutex::new(Lessor::new(Pace::default()));
-        let nearer = Notify::new();
+        let deadline_changed = Notify::new();
         let settled = Notify::new();
-        let counting =
-            SharedLessor { lessor, stalls: Mutex::default(), view, clock, nearer, settled, meters };
-        counting.restored();
-        counting
+        let shared_lessor = SharedLessor {
+            lessor,
+            stalls: Mutex::default(),
+            view,
+            clock,
+            nearer: deadline_changed,
+            settled,
+            meters,
+        };
+        shared_lessor.restored();
+        shared_lessor
     }
 
     /// Takes over the leases after the whole state was replaced by a newer snapshot.
@@ -117,114 +124,126 @@ impl SharedLessor {
     }
 }
 
-/// Runs the task that counts leases while this member leads. It has expired leases removed and
+/// Runs the task that tracks leases while this member leads. It has expired leases removed and
 /// remaining times written as checkpoints.
 pub async fn count(leases: Leases, consensus: Consensus, peers: Peers) {
     let mut leadership = consensus.leadership();
-    let mut turns = Arc::new(Semaphore::new(1));
+    let mut batch_semaphore = Arc::new(Semaphore::new(1));
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
-        let now = *leadership.borrow_and_update();
-        if !now.here {
+        let current = *leadership.borrow_and_update();
+        if !current.here {
             leases.counting.demote();
             if leadership.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        if leases.counting.lessor.lock().term() != Some(now.term) {
+
+        if leases.counting.lessor.lock().term() != Some(current.term) {
             leases.counting.demote();
-            if !promote(&leases, &consensus, &peers, now.term).await {
+            if !promote(&leases, &consensus, &peers, current.term).await {
                 // Either the leadership is lost, which the next iteration will notice, or a retry
                 // may succeed.
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
-            // A turn of an earlier term may last until its timeout. The new term does not wait for
+            // A batch of an earlier term may last until its timeout. The new term does not wait for
             // it.
-            turns = Arc::new(Semaphore::new(1));
+            batch_semaphore = Arc::new(Semaphore::new(1));
         }
+
         tokio::select! {
             biased;
             changed = leadership.changed() => if changed.is_err() { return },
             _ = ticks.tick() => leases.counting.stalls.lock().tick(leases.counting.now()),
-            () = remove_due(&leases, &turns) => {}
+            () = remove_due(&leases, &batch_semaphore) => {}
         }
     }
 }
 
-/// Starts counting once all entries of earlier leaders are applied here, and starts to ask the
+/// Starts tracking once all entries of earlier leaders are applied here, and starts to ask the
 /// other voters for their records. Returns false if the proof of leadership failed.
 async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u64) -> bool {
     if leases.confirm_here().await.is_err() {
         return false;
     }
 
-    // Apply stands still meanwhile, so that the count misses no effect.
+    // Apply is paused meanwhile, so that no effect is missed.
     let extension_ms = peers.answer_timeout().as_millis() as u64;
     let applied = consensus.applied();
-    let counting = leases.counting.clone();
-    let begun = leases.view.inspect(move |view| {
-        let followed = *applied.borrow();
-        let now = counting.now();
-        let count =
-            Count::new(term, followed, now, view.machine().leases().iter(), extension_ms, &Pace::default());
+    let shared_lessor = leases.counting.clone();
+    let promotion = leases.view.inspect(move |view| {
+        let applied_index = *applied.borrow();
+        let now = shared_lessor.now();
+        let count = Count::new(
+            term,
+            applied_index,
+            now,
+            view.machine().leases().iter(),
+            extension_ms,
+            &Pace::default(),
+        );
 
-        *counting.stalls.lock() = Stalls::starting_at(now);
-        counting.lessor.lock().begin(count);
-        followed
+        *shared_lessor.stalls.lock() = Stalls::starting_at(now);
+        shared_lessor.lessor.lock().begin(count);
+        applied_index
     });
-    let Ok(followed) = begun.await else { return false };
+    let Ok(applied_index) = promotion.await else { return false };
 
     leases.counting.settled.notify_waiters();
-    let counting = leases.counting.clone();
+    let shared_lessor = leases.counting.clone();
     let consensus = consensus.clone();
     let peers = peers.clone();
-    tokio::spawn(async move { collect_reports(&counting, &consensus, &peers, term, followed).await });
+    tokio::spawn(
+        async move { collect_reports(&shared_lessor, &consensus, &peers, term, applied_index).await },
+    );
     true
 }
 
-/// Waits for the next deadline, then starts one turn: it removes expired leases and writes
+/// Waits for the next deadline, then starts one batch: it removes expired leases and writes
 /// checkpoints.
-async fn remove_due(leases: &Leases, turns: &Arc<Semaphore>) {
-    let counting = &leases.counting;
-    let nearer = counting.nearer.notified();
-    let next = counting.lessor.lock().next_due();
+async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
+    let shared_lessor = &leases.counting;
+    let deadline_changed = shared_lessor.nearer.notified();
+    let next = shared_lessor.lessor.lock().next_due();
     match next {
         Some(due) => {
-            let wait = Duration::from_millis(due.plus(GRACE_MS).since(counting.now()));
+            let wait = Duration::from_millis(due.plus(GRACE_MS).since(shared_lessor.now()));
             tokio::select! {
                 biased;
                 () = tokio::time::sleep(wait) => {}
-                () = nearer => {}
+                () = deadline_changed => {}
             }
         }
-        None => nearer.await,
+        None => deadline_changed.await,
     }
-    let Ok(turn) = turns.clone().acquire_owned().await else { return };
-    let now = counting.now();
-    let stalled_since = counting.stalls.lock().stalled_since(now);
+
+    let Ok(permit) = batch_semaphore.clone().acquire_owned().await else { return };
+    let now = shared_lessor.now();
+    let stalled_since = shared_lessor.stalls.lock().stalled_since(now);
     // A renewal would have to wait until its lease's checkpoint is applied.
     let may_checkpoint = stalled_since.is_none() && !leases.view.is_apply_delayed();
 
     // No `await` from here on: whatever the lessor returns must be proposed.
     let (term, expired, checkpoints) = {
-        let mut lessor = counting.lessor.lock();
+        let mut lessor = shared_lessor.lessor.lock();
         let Some(term) = lessor.term() else { return };
-        let ended = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
+        let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
         let checkpoints_max = if may_checkpoint { CHECKPOINTS_AT_ONCE } else { 0 };
-        (term, lessor.expired(ended, EXPIRIES_AT_ONCE), lessor.checkpoints_due(now, checkpoints_max))
+        (term, lessor.expired(cutoff, EXPIRIES_AT_ONCE), lessor.checkpoints_due(now, checkpoints_max))
     };
+
     if !expired.is_empty() || !checkpoints.is_empty() {
-        tokio::spawn(propose_due(leases.clone(), term, expired, checkpoints, turn));
+        tokio::spawn(propose_due(leases.clone(), term, expired, checkpoints, permit));
     } else if !may_checkpoint {
         tokio::time::sleep(TICK).await;
     }
 }
 
-/// Proposes one turn's removals and checkpoints. If more may be due, it then pauses for as long as
+/// Proposes one batch's removals and checkpoints. If more may be due, it then pauses for as long as
 /// the proposals took, at most [`REST_MAX`]. So even if very many leases expire, they take at most
 /// half of the apply task's time, one entry at a time.
 async fn propose_due(
@@ -232,16 +251,17 @@ async fn propose_due(
     term: u64,
     expired: Vec<(LeaseId, u64)>,
     checkpoints: Vec<Checkpoint>,
-    turn: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) {
-    let began = leases.counting.now();
-    let more = expired.len() == EXPIRIES_AT_ONCE || checkpoints.len() == CHECKPOINTS_AT_ONCE;
+    let started = leases.counting.now();
+    let is_full_batch = expired.len() == EXPIRIES_AT_ONCE || checkpoints.len() == CHECKPOINTS_AT_ONCE;
     tokio::join!(write_checkpoints(&leases, term, checkpoints), remove(&leases, term, expired));
-    if more {
-        let took = Duration::from_millis(leases.counting.now().since(began));
-        tokio::time::sleep(took.min(REST_MAX)).await;
+
+    if is_full_batch {
+        let elapsed = Duration::from_millis(leases.counting.now().since(started));
+        tokio::time::sleep(elapsed.min(REST_MAX)).await;
     }
-    drop(turn);
+    drop(permit);
 }
 
 /// Writes checkpoints. A lost checkpoint is replaced by the next one.
@@ -249,6 +269,7 @@ async fn write_checkpoints(leases: &Leases, term: u64, checkpoints: Vec<Checkpoi
     if checkpoints.is_empty() {
         return;
     }
+
     let remaining = checkpoints.iter().map(|checkpoint| LeaseRemaining {
         id: checkpoint.id.0,
         epoch: checkpoint.epoch,
@@ -256,7 +277,7 @@ async fn write_checkpoints(leases: &Leases, term: u64, checkpoints: Vec<Checkpoi
     });
     let operation = Operation::LeaseCheckpoint(LeaseCheckpoint { term, leases: remaining.collect() });
     if let Err(error) = leases.writer.write_as_leader(command(operation)).await {
-        tracing::debug!(?error, leases = checkpoints.len(), "could not have remaining times remembered");
+        tracing::debug!(?error, leases = checkpoints.len(), "cannot write lease checkpoints");
     }
 }
 
@@ -265,20 +286,17 @@ async fn remove(leases: &Leases, term: u64, expired: Vec<(LeaseId, u64)>) {
     if expired.is_empty() {
         return;
     }
-    let named = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
-    let operation = Operation::LeaseExpire(LeaseExpire { term, leases: named });
+
+    let entries = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
+    let operation = Operation::LeaseExpire(LeaseExpire { term, leases: entries });
     match leases.writer.write_as_leader(command(operation)).await {
         Ok(written) => {
             if let Response::LeasesExpired { removed } = written.response {
-                tracing::debug!(removed, "leases ran out");
+                tracing::debug!(removed, "removed expired leases");
             }
         }
         Err(error) => {
-            tracing::warn!(
-                ?error,
-                leases = expired.len(),
-                "could not have run-out leases removed; trying again"
-            );
+            tracing::warn!(?error, leases = expired.len(), "cannot remove expired leases; retrying");
             tokio::time::sleep(RETRY).await;
             let ids = expired.into_iter().map(|(id, _)| id);
             leases.counting.lessor.lock().expiry_failed(ids, leases.counting.now());

@@ -1,5 +1,5 @@
-//! Renewals at the leader. They wait for a proof of leadership and for a majority's records, but for
-//! apply only if an unapplied entry may concern their own lease.
+//! Renewals at the leader. They wait for a proof of leadership and for a majority's records, but
+//! for apply only if an unapplied entry may concern their own lease.
 
 use std::time::Duration;
 
@@ -39,36 +39,36 @@ struct Obstacles {
 impl Leases {
     /// Renews leases as the leader. Returns `None` for each lease that has to wait for something.
     pub(in crate::node) async fn renew_here(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
-        let mut proven = self.prove(ids).await?;
+        let mut renewals = self.prove(ids).await?;
 
-        if let Some(index) = self.decide(&mut proven)?.index
+        if let Some(index) = self.decide(&mut renewals)?.index
             && tokio::time::timeout(APPLY_WAIT, self.read_index.wait_applied(index)).await.is_ok()
         {
-            self.decide(&mut proven)?;
+            self.decide(&mut renewals)?;
         }
-        Ok(proven.ttls)
+        Ok(renewals.ttls)
     }
 
     /// Renews leases as the leader, and waits for whatever delays them.
     pub(in crate::node) async fn renew_patiently_here(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let renew = async {
-            let mut proven = self.prove(ids).await?;
+            let mut renewals = self.prove(ids).await?;
             loop {
                 let settled = self.counting.settled.notified();
-                let obstacles = self.decide(&mut proven)?;
+                let blockers = self.decide(&mut renewals)?;
 
-                if !obstacles.checkpoints.is_empty() {
-                    self.reset_checkpoints(proven.term, obstacles.checkpoints).await?;
-                } else if let Some(index) = obstacles.index {
+                if !blockers.checkpoints.is_empty() {
+                    self.reset_checkpoints(renewals.term, blockers.checkpoints).await?;
+                } else if let Some(index) = blockers.index {
                     tokio::select! {
                         biased;
                         applied = self.read_index.wait_applied(index) => applied?,
                         () = settled => {}
                     }
-                } else if obstacles.removals {
+                } else if blockers.removals {
                     settled.await;
                 } else {
-                    return Ok(proven.ttls.into_iter().flatten().collect());
+                    return Ok(renewals.ttls.into_iter().flatten().collect());
                 }
             }
         };
@@ -95,38 +95,38 @@ impl Leases {
     }
 
     /// Decides the renewals that can be decided now.
-    fn decide(&self, proven: &mut Proven<'_>) -> Result<Obstacles, Unavailable> {
+    fn decide(&self, renewals: &mut Proven<'_>) -> Result<Obstacles, Unavailable> {
         let applied = self.read_index.applied();
         let mut lessor = self.counting.lessor.lock();
-        if lessor.term() != Some(proven.term) {
+        if lessor.term() != Some(renewals.term) {
             return Err(Unavailable::LeaderChanged);
         }
 
         let now = self.counting.now();
-        let mut obstacles = Obstacles::default();
+        let mut blockers = Obstacles::default();
         let mut renewed = 0;
-        for (id, ttl) in proven.ids.iter().zip(&mut proven.ttls).filter(|(_, ttl)| ttl.is_none()) {
-            if applied < proven.read_index && self.may_be_outdated(&lessor, *id, applied) {
-                obstacles.index = Some(proven.read_index);
+        for (id, ttl) in renewals.ids.iter().zip(&mut renewals.ttls).filter(|(_, ttl)| ttl.is_none()) {
+            if applied < renewals.read_index && self.may_be_outdated(&lessor, *id, applied) {
+                blockers.index = Some(renewals.read_index);
                 continue;
             }
 
-            match lessor.renew(*id, proven.arrived_at, now) {
+            match lessor.renew(*id, renewals.arrived_at, now) {
                 Renewal::Renewed { ttl_s } => {
                     *ttl = Some(ttl_s);
                     renewed += 1;
                 }
                 Renewal::Unknown => *ttl = Some(0),
-                Renewal::Leaving => obstacles.removals = true,
+                Renewal::Leaving => blockers.removals = true,
                 Renewal::ForgetCheckpoint { epoch, ttl_s } => {
-                    obstacles.checkpoints.push(LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s });
+                    blockers.checkpoints.push(LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s });
                 }
                 Renewal::NotLeader => return Err(Unavailable::LeaderChanged),
             }
         }
 
         self.counting.meters.leases.renewed(renewed);
-        Ok(obstacles)
+        Ok(blockers)
     }
 
     /// Returns whether an unapplied entry may grant or revoke the lease. A follower that applies
@@ -139,8 +139,8 @@ impl Leases {
     /// many leases are renewed at once after a change of leader or a long silence.
     async fn reset_checkpoints(&self, term: u64, leases: Vec<LeaseRemaining>) -> Result<(), Error> {
         let operation = Operation::LeaseCheckpoint(LeaseCheckpoint { term, leases: leases.clone() });
-        let at = self.writer.commit_as_leader(command(operation)).await?;
-        if at.term != term {
+        let position = self.writer.commit_as_leader(command(operation)).await?;
+        if position.term != term {
             return Err(Unavailable::LeaderChanged.into());
         }
 
@@ -151,7 +151,7 @@ impl Leases {
             reset.count() == leases.len()
         };
         if !are_all_reset {
-            self.read_index.wait_applied(at.index).await?;
+            self.read_index.wait_applied(position.index).await?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 //!
 //! All of this depends on one rule. Before a voter records or reports anything, it checks, with the
 //! lessor locked, that its vote on disk is for the caller in the caller's term. A new leader has
-//! the votes of a majority before it asks anything. So the voters whose answers count refuse
+//! the votes of a majority before it asks anything. So the voters whose responses count refuse
 //! whatever an earlier leader sends later, even after a restart.
 
 pub mod broadcast;
@@ -23,10 +23,10 @@ pub use service::Service;
 /// Maximum number of leases per message, so that the lessor is never locked for long.
 const LEASES_AT_ONCE: usize = 4_096;
 
-fn to_wire(lasting: &MaxRemaining) -> LeaseLasting {
-    LeaseLasting { id: lasting.id.0, left_ms: lasting.left_ms }
+fn to_wire(remaining: &MaxRemaining) -> LeaseLasting {
+    LeaseLasting { id: remaining.id.0, left_ms: remaining.left_ms }
 }
 
-fn from_wire(lasting: &LeaseLasting) -> MaxRemaining {
-    MaxRemaining { id: LeaseId(lasting.id), left_ms: lasting.left_ms }
+fn from_wire(remaining: &LeaseLasting) -> MaxRemaining {
+    MaxRemaining { id: LeaseId(remaining.id), left_ms: remaining.left_ms }
 }

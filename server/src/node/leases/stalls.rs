@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stall_is_seen_before_the_next_tick_and_forgotten_after_recovery() {
+    fn stall_is_detected_before_next_tick_and_cleared_on_recovery() {
         let mut stalls = Stalls::starting_at(Millis(0));
         stalls.tick(Millis(50));
         assert_eq!(stalls.stalled_since(Millis(120)), None);
@@ -58,7 +58,9 @@ mod tests {
     #[test]
     fn time_advances_under_continual_stalls() {
         let mut stalls = Stalls::default();
-        (0..=100).for_each(|tick| stalls.tick(Millis(200 * tick)));
+        for tick in 0..=100 {
+            stalls.tick(Millis(200 * tick));
+        }
 
         assert_eq!(stalls.stalled_since(Millis(20_000)), Some(Millis(18_000)));
     }

@@ -28,27 +28,28 @@ struct Reading {
 
 impl Members {
     /// Compares the clocks until this member stops. Logs a wrong clock once, and once more when it
-    /// is right again.
+    /// is in sync again.
     pub async fn compare_clocks(self) {
-        let mut known = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
             let mut readings = vec![Reading { member: self.following.own.0, ahead_ms: 0, took_ms: 0 }];
             for other in self.list() {
                 readings.extend(self.read_clock(other.id).await);
             }
-            let off = off(&readings);
+
+            let skewed = off(&readings);
             for reading in &readings {
-                let is_off = off.iter().find(|(member, _)| *member == reading.member);
+                let skew = skewed.iter().find(|(member, _)| *member == reading.member);
                 let member = MemberId(reading.member);
                 let name = self.name(reading.member);
-                match is_off {
-                    Some((id, ahead_ms)) if known.insert(*id) => tracing::warn!(
+                match skew {
+                    Some((id, ahead_ms)) if reported.insert(*id) => tracing::warn!(
                         %member, name, ahead_ms,
                         "the clock of a member differs from the others' by more than a second; check its time synchronisation (NTP)"
                     ),
-                    None if known.remove(&reading.member) => {
-                        tracing::info!(%member, name, "the clock of a member is right again")
+                    None if reported.remove(&reading.member) => {
+                        tracing::info!(%member, name, "the clock of a member is in sync again")
                     }
                     _ => {}
                 }
@@ -56,7 +57,7 @@ impl Members {
         }
     }
 
-    /// Returns the median wall clock of the members that answer, or the later one of two.
+    /// Returns the median wall clock of the members that respond, or the later one of two.
     pub async fn median_unix_ms(&self) -> u64 {
         let mut ahead_ms = vec![0];
         for other in self.list() {
@@ -72,34 +73,37 @@ impl Members {
         machine.members().get(id).map(|member| member.name.clone()).unwrap_or_default()
     }
 
-    /// Returns `None` if the member does not answer, or if its version does not report the time.
+    /// Returns `None` if the member does not respond, or if its version does not report the time.
     async fn read_clock(&self, member: u64) -> Option<Reading> {
         if member == self.following.own.0 {
             return None;
         }
+
         let mut client = JoiningClient::new(self.following.peers.channel(member, Lane::Forwarding)?);
-        let asked_ms = self.clock.now_ms();
-        let asked_unix_ms = self.clock.unix_ms();
-        let answer =
+        let sent_ms = self.clock.now_ms();
+        let sent_unix_ms = self.clock.unix_ms();
+        let response =
             tokio::time::timeout(self.terms.patience, client.describe(DescribeRequest::default())).await;
-        let described = answer.ok()?.ok()?.into_inner();
-        let took_ms = self.clock.now_ms() - asked_ms;
-        let here_ms = i64::try_from(asked_unix_ms + took_ms / 2).ok()?;
-        let there_ms = i64::try_from(described.unix_ms).ok().filter(|there_ms| *there_ms > 0)?;
-        Some(Reading { member, ahead_ms: there_ms - here_ms, took_ms })
+        let description = response.ok()?.ok()?.into_inner();
+
+        let round_trip_ms = self.clock.now_ms() - sent_ms;
+        let local_ms = i64::try_from(sent_unix_ms + round_trip_ms / 2).ok()?;
+        let remote_ms = i64::try_from(description.unix_ms).ok().filter(|remote_ms| *remote_ms > 0)?;
+        Some(Reading { member, ahead_ms: remote_ms - local_ms, took_ms: round_trip_ms })
     }
 }
 
 /// Returns the members whose clocks are certainly wrong, and the differences in milliseconds. With
 /// three or more members, the median is right. With two, the other member is reported.
 fn off(readings: &[Reading]) -> Vec<(u64, i64)> {
-    let mut ahead: Vec<i64> = readings.iter().map(|reading| reading.ahead_ms).collect();
-    ahead.sort_unstable();
-    let right = if ahead.len() < 3 { 0 } else { ahead[ahead.len() / 2] };
-    let far = |reading: &&Reading| {
-        (reading.ahead_ms - right).unsigned_abs() > DIFFERENCE_MS + reading.took_ms.div_ceil(2)
+    let mut offsets: Vec<i64> = readings.iter().map(|reading| reading.ahead_ms).collect();
+    offsets.sort_unstable();
+    let reference = if offsets.len() < 3 { 0 } else { offsets[offsets.len() / 2] };
+
+    let is_skewed = |reading: &&Reading| {
+        (reading.ahead_ms - reference).unsigned_abs() > DIFFERENCE_MS + reading.took_ms.div_ceil(2)
     };
-    readings.iter().filter(far).map(|reading| (reading.member, reading.ahead_ms - right)).collect()
+    readings.iter().filter(is_skewed).map(|reading| (reading.member, reading.ahead_ms - reference)).collect()
 }
 
 #[cfg(test)]
@@ -116,10 +120,11 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_that_is_off_is_named_by_everybody() {
+    fn every_member_identifies_the_skewed_clock() {
         const HOURS: i64 = 3 * 3_600_000;
         assert_eq!(off(&readings(&[0, 30, -900])), []);
         assert_eq!(off(&readings(&[0, 30, HOURS])), [(2, HOURS - 30)]);
+
         // Seen from the member whose own clock is wrong: both others are behind.
         assert_eq!(off(&readings(&[0, -HOURS, -HOURS])), [(0, HOURS)]);
         assert_eq!(off(&readings(&[0, -2_000])), [(1, -2_000)]);
@@ -127,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_is_no_difference() {
+    fn round_trip_time_is_not_reported_as_skew() {
         let slow = Reading { member: 1, ahead_ms: 1_400, took_ms: 1_000 };
         assert_eq!(off(&[Reading { member: 0, ahead_ms: 0, took_ms: 0 }, slow]), []);
     }

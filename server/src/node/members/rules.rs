@@ -45,7 +45,7 @@ pub struct MemberStatus {
     /// Its vote already counts.
     pub votes: bool,
     pub started: bool,
-    /// It answered recently, or it is the leader itself.
+    /// It responded recently, or it is the leader itself.
     pub connected: bool,
     pub own: bool,
     /// Last index at which its log matches the leader's.
@@ -86,7 +86,7 @@ impl ClusterStatus {
         }
     }
 
-    /// Returns whether all started members have answered. That takes a moment after an election.
+    /// Returns whether all started members have responded. That takes a moment after an election.
     pub fn is_settled(&self) -> bool {
         self.members.iter().all(|member| member.connected || !member.started)
     }
@@ -102,10 +102,11 @@ impl ClusterStatus {
     }
 
     fn add(&self, rules: Rules, add: &AddMember, repeated: bool) -> Result<Step, Refused> {
-        let known = self.get(add.id);
-        if repeated && known.is_some_and(|member| member.peer_urls == add.peer_urls) {
+        let existing = self.get(add.id);
+        if repeated && existing.is_some_and(|member| member.peer_urls == add.peer_urls) {
             return Ok(Step::Done);
         }
+
         if rules.strict {
             if !add.is_learner && !self.has_quorum_started_with_another() {
                 return Err(Refused::NotEnoughStarted);
@@ -114,7 +115,8 @@ impl ClusterStatus {
                 return Err(Refused::Unhealthy);
             }
         }
-        if known.is_some() || self.removed.contains(&add.id) {
+
+        if existing.is_some() || self.removed.contains(&add.id) {
             return Err(Refused::IdExists);
         }
         if self.is_taken(&add.peer_urls, None) {
@@ -124,6 +126,7 @@ impl ClusterStatus {
         if add.is_learner && learners >= rules.learners_max {
             return Err(Refused::TooManyLearners);
         }
+
         Ok(Step::Last(Change::Add {
             id: add.id,
             peer_urls: add.peer_urls.clone(),
@@ -136,30 +139,35 @@ impl ClusterStatus {
             let done = repeated && self.removed.contains(&id);
             return if done { Ok(Step::Done) } else { Err(Refused::NotFound) };
         };
+
         if rules.strict && !member.learner {
             self.check_removal(member)?;
         }
-        let leaves_a_vote = self.members.iter().any(|other| other.votes && other.id != id);
-        if leaves_a_vote {
+
+        let has_other_voter = self.members.iter().any(|other| other.votes && other.id != id);
+        if has_other_voter {
             return Ok(Step::Last(Change::Remove { id }));
         }
         if self.voters().all(|other| other.id == id) {
             return Err(Refused::NotEnoughStarted);
         }
+
         // A new voter must get its vote before the last one is removed.
         self.ready_to_vote(0).map(|id| Step::First(Change::Promote { id })).ok_or(Refused::Unhealthy)
     }
 
     fn check_removal(&self, member: &MemberStatus) -> Result<(), Refused> {
-        let left = || self.voters().filter(|other| other.id != member.id);
-        let started = left().filter(|other| other.started).count();
-        if started < left().count() / 2 + 1 {
+        let remaining = || self.voters().filter(|other| other.id != member.id);
+        let started = remaining().filter(|other| other.started).count();
+        if started < remaining().count() / 2 + 1 {
             return Err(Refused::NotEnoughStarted);
         }
+
         // Removing a disconnected member does not weaken the working quorum.
         if !member.connected && !member.own {
             return Ok(());
         }
+
         let voters = self.voters().count();
         let connected = self.voters().filter(|member| member.connected).count();
         // Compares the connected voters without this member to the majority of the remaining
@@ -171,11 +179,12 @@ impl ClusterStatus {
     }
 
     fn update(&self, update: &UpdateMember) -> Result<Step, Refused> {
-        let known = self.get(update.id).ok_or(Refused::NotFound)?;
+        let existing = self.get(update.id).ok_or(Refused::NotFound)?;
         if self.is_taken(&update.peer_urls, Some(update.id)) {
             return Err(Refused::PeerUrlsExist);
         }
-        if known.peer_urls == update.peer_urls {
+
+        if existing.peer_urls == update.peer_urls {
             return Ok(Step::Done);
         }
         Ok(Step::Last(Change::Move { id: update.id, peer_urls: update.peer_urls.clone() }))
@@ -189,11 +198,13 @@ impl ClusterStatus {
         if !member.connected || member.matched * 10 < self.last * READY_TENTHS {
             return Err(Refused::LearnerNotReady);
         }
+
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count() + 1;
         if rules.strict && started < voters / 2 + 1 {
             return Err(Refused::NotEnoughStarted);
         }
+
         Ok(Step::Last(Change::Promote { id }))
     }
 
@@ -222,8 +233,8 @@ impl ClusterStatus {
         voters == 1 || connected > voters.div_ceil(2)
     }
 
-    fn is_taken(&self, peer_urls: &[String], by_other_than: Option<u64>) -> bool {
-        let others = self.members.iter().filter(|member| Some(member.id) != by_other_than);
+    fn is_taken(&self, peer_urls: &[String], except_id: Option<u64>) -> bool {
+        let others = self.members.iter().filter(|member| Some(member.id) != except_id);
         others.flat_map(|member| &member.peer_urls).any(|url| peer_urls.contains(url))
     }
 }
@@ -240,15 +251,12 @@ mod tests {
     }
 
     fn voter(id: u64) -> MemberStatus {
-        let votes = true;
-        let started = true;
-        let connected = true;
         MemberStatus {
             id,
             peer_urls: vec![url(id)],
-            votes,
-            started,
-            connected,
+            votes: true,
+            started: true,
+            connected: true,
             matched: 100,
             ..MemberStatus::default()
         }
@@ -268,8 +276,8 @@ mod tests {
 
     /// Returns a cluster that member 1 leads.
     fn cluster(others: impl IntoIterator<Item = MemberStatus>) -> ClusterStatus {
-        let own = MemberStatus { own: true, ..voter(1) };
-        let members = std::iter::once(own).chain(others).collect();
+        let leader = MemberStatus { own: true, ..voter(1) };
+        let members = std::iter::once(leader).chain(others).collect();
         ClusterStatus { members, removed: BTreeSet::from([99]), decided_at: 50, last: 100 }
     }
 
@@ -281,23 +289,25 @@ mod tests {
         Operation::Add(AddMember { id, peer_urls: vec![url(id)], is_learner: true })
     }
 
-    fn refused(situation: &ClusterStatus, operation: &Operation) -> Option<Refused> {
-        situation.step(STRICT, operation, false).err()
+    fn refused(status: &ClusterStatus, operation: &Operation) -> Option<Refused> {
+        status.step(STRICT, operation, false).err()
     }
 
     #[test]
-    fn a_voter_is_added_where_a_quorum_has_started() {
+    fn add_requires_a_started_and_connected_quorum() {
         let added = Change::Add { id: 7, peer_urls: vec![url(7)], voter_wanted: true };
         for others in [vec![], vec![voter(2)], vec![voter(2), voter(3)]] {
             assert_eq!(cluster(others).step(STRICT, &add(7), false), Ok(Step::Last(added.clone())));
         }
         assert_eq!(refused(&cluster([unstarted(2)]), &add(7)), Some(Refused::NotEnoughStarted));
+
         // Observed on etcd 3.6.16: one of four voters may be down, even if it never started, and
         // one of five, but not two.
         for others in [vec![voter(2), voter(3), unstarted(4)], vec![voter(2), voter(3), voter(4), down(5)]] {
             assert_eq!(cluster(others.clone()).step(STRICT, &add(7), false), Ok(Step::Last(added.clone())));
             assert!(cluster(others).step(STRICT, &add_learner(7), false).is_ok());
         }
+
         let five = cluster([voter(2), voter(3), down(4), down(5)]);
         assert_eq!(refused(&five, &add_learner(7)), Some(Refused::Unhealthy));
         assert_eq!(refused(&cluster([down(2)]), &add_learner(7)), Some(Refused::Unhealthy));
@@ -306,38 +316,44 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_urls_are_used_once() {
+    fn ids_and_peer_urls_must_be_unique() {
         let two = cluster([voter(2)]);
         assert_eq!(refused(&two, &add(2)), Some(Refused::IdExists));
         assert_eq!(refused(&two, &add(99)), Some(Refused::IdExists));
-        let elsewhere =
+
+        let duplicate_url =
             Operation::Add(AddMember { id: 7, peer_urls: vec![url(7), url(2)], is_learner: false });
-        assert_eq!(refused(&two, &elsewhere), Some(Refused::PeerUrlsExist));
+        assert_eq!(refused(&two, &duplicate_url), Some(Refused::PeerUrlsExist));
         assert_eq!(two.step(STRICT, &add(2), true), Ok(Step::Done));
         assert_eq!(refused(&cluster([learner(2, 0)]), &add_learner(7)), Some(Refused::TooManyLearners));
-        let moved = |to| Operation::Update(UpdateMember { id: 2, peer_urls: vec![url(to)] });
-        assert_eq!(refused(&two, &moved(1)), Some(Refused::PeerUrlsExist));
-        assert_eq!(two.step(STRICT, &moved(2), false), Ok(Step::Done));
+
+        let update_url = |to| Operation::Update(UpdateMember { id: 2, peer_urls: vec![url(to)] });
+        assert_eq!(refused(&two, &update_url(1)), Some(Refused::PeerUrlsExist));
+        assert_eq!(two.step(STRICT, &update_url(2), false), Ok(Step::Done));
         let change = Change::Move { id: 2, peer_urls: vec![url(8)] };
-        assert_eq!(two.step(STRICT, &moved(8), false), Ok(Step::Last(change)));
+        assert_eq!(two.step(STRICT, &update_url(8), false), Ok(Step::Last(change)));
     }
 
     #[test]
-    fn a_removal_leaves_a_quorum_that_works() {
-        let gone = |id| Ok(Step::Last(Change::Remove { id }));
+    fn remove_must_leave_a_working_quorum() {
+        let removed = |id| Ok(Step::Last(Change::Remove { id }));
         let three = || cluster([voter(2), voter(3)]);
-        assert_eq!(three().step(STRICT, &Operation::Remove(2), false), gone(2));
-        assert_eq!(three().step(STRICT, &Operation::Remove(1), false), gone(1));
+        assert_eq!(three().step(STRICT, &Operation::Remove(2), false), removed(2));
+        assert_eq!(three().step(STRICT, &Operation::Remove(1), false), removed(1));
+
         let one_down = cluster([voter(2), down(3)]);
-        assert_eq!(one_down.step(STRICT, &Operation::Remove(3), false), gone(3));
+        assert_eq!(one_down.step(STRICT, &Operation::Remove(3), false), removed(3));
         assert_eq!(refused(&one_down, &Operation::Remove(2)), Some(Refused::Unhealthy));
-        assert_eq!(one_down.step(LOOSE, &Operation::Remove(2), false), gone(2));
-        assert_eq!(cluster([voter(2)]).step(STRICT, &Operation::Remove(1), false), gone(1));
+        assert_eq!(one_down.step(LOOSE, &Operation::Remove(2), false), removed(2));
+
+        assert_eq!(cluster([voter(2)]).step(STRICT, &Operation::Remove(1), false), removed(1));
         assert_eq!(refused(&cluster([]), &Operation::Remove(1)), Some(Refused::NotEnoughStarted));
         assert_eq!(cluster([]).step(LOOSE, &Operation::Remove(1), false), Err(Refused::NotEnoughStarted));
+
         let with_learner = cluster([learner(2, 0)]);
-        assert_eq!(with_learner.step(STRICT, &Operation::Remove(2), false), gone(2));
+        assert_eq!(with_learner.step(STRICT, &Operation::Remove(2), false), removed(2));
         assert_eq!(refused(&with_learner, &Operation::Remove(1)), Some(Refused::NotEnoughStarted));
+
         assert_eq!(refused(&three(), &Operation::Remove(99)), Some(Refused::NotFound));
         assert_eq!(three().step(STRICT, &Operation::Remove(99), true), Ok(Step::Done));
     }
@@ -345,7 +361,7 @@ mod tests {
     /// Member 2 was added as a voter and is still catching up. The only vote stays until it is
     /// done.
     #[test]
-    fn the_last_vote_goes_after_another_has_come() {
+    fn last_voter_is_removed_only_after_a_promotion() {
         let catching_up = |matched| MemberStatus { votes: false, matched, ..voter(2) };
         let step = cluster([catching_up(100)]).step(STRICT, &Operation::Remove(1), false);
         assert_eq!(step, Ok(Step::First(Change::Promote { id: 2 })));
@@ -353,28 +369,31 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_votes_once_it_has_nine_tenths() {
+    fn learner_promotion_requires_90_percent_of_the_log() {
         let promoted = Ok(Step::Last(Change::Promote { id: 2 }));
         assert_eq!(cluster([learner(2, 90)]).step(STRICT, &Operation::Promote(2), false), promoted);
         assert_eq!(
             refused(&cluster([learner(2, 89)]), &Operation::Promote(2)),
             Some(Refused::LearnerNotReady)
         );
-        let silent = MemberStatus { connected: false, ..learner(2, 100) };
-        assert_eq!(refused(&cluster([silent]), &Operation::Promote(2)), Some(Refused::LearnerNotReady));
+
+        let disconnected = MemberStatus { connected: false, ..learner(2, 100) };
+        assert_eq!(refused(&cluster([disconnected]), &Operation::Promote(2)), Some(Refused::LearnerNotReady));
         assert_eq!(refused(&cluster([voter(2)]), &Operation::Promote(2)), Some(Refused::NotALearner));
         assert_eq!(refused(&cluster([]), &Operation::Promote(2)), Some(Refused::NotFound));
     }
 
     #[test]
-    fn a_wanted_voter_votes_once_it_has_caught_up() {
-        let wanted = |matched| MemberStatus { votes: false, started: false, matched, ..voter(2) };
-        assert_eq!(cluster([wanted(95)]).ready_to_vote(10), Some(2));
-        assert_eq!(cluster([wanted(89)]).ready_to_vote(10), None);
-        let short_log = ClusterStatus { decided_at: 3, last: 5, ..cluster([wanted(2)]) };
-        assert_eq!(short_log.ready_to_vote(10), None, "it has not even the entry that added it");
+    fn pending_voter_is_ready_once_caught_up() {
+        let pending_voter = |matched| MemberStatus { votes: false, started: false, matched, ..voter(2) };
+        assert_eq!(cluster([pending_voter(95)]).ready_to_vote(10), Some(2));
+        assert_eq!(cluster([pending_voter(89)]).ready_to_vote(10), None);
+
+        let short_log = ClusterStatus { decided_at: 3, last: 5, ..cluster([pending_voter(2)]) };
+        assert_eq!(short_log.ready_to_vote(10), None, "the member lacks the entry that added it");
         assert_eq!(cluster([learner(2, 100), voter(3)]).ready_to_vote(10), None);
-        let silent = MemberStatus { connected: false, ..wanted(100) };
-        assert_eq!(cluster([silent]).ready_to_vote(10), None);
+
+        let disconnected = MemberStatus { connected: false, ..pending_voter(100) };
+        assert_eq!(cluster([disconnected]).ready_to_vote(10), None);
     }
 }

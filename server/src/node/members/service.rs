@@ -38,9 +38,9 @@ impl Reconfiguration for ChangeService {
         request: Request<MembershipChange>,
     ) -> Result<Response<MembershipOutcome>, Status> {
         self.members.following.peers.caller(request.metadata())?;
-        let making = self.members.make(request.get_ref());
-        let made = tokio::time::timeout(self.members.terms.timeout, making).await;
-        outcome(made.unwrap_or(Err(Unavailable::TimedOut.into()))).map(Response::new)
+        let change = self.members.make(request.get_ref());
+        let result = tokio::time::timeout(self.members.terms.timeout, change).await;
+        outcome(result.unwrap_or(Err(Unavailable::TimedOut.into()))).map(Response::new)
     }
 }
 
@@ -54,8 +54,13 @@ impl Joining for DescribeService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<ClusterDescription>, Status> {
-        let Members { following: MembershipFollower { view, peers, .. }, consensus, clock, terms, .. } =
-            &self.members;
+        let Members {
+            following: MembershipFollower { view, peers, .. },
+            consensus,
+            clock,
+            terms: settings,
+            ..
+        } = &self.members;
 
         let DescribeRequest { cluster, member, incarnations } = request.into_inner();
         let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
@@ -71,7 +76,7 @@ impl Joining for DescribeService {
         let machine = view.machine();
         Ok(Response::new(ClusterDescription {
             cluster: peers.cluster().0,
-            token: terms.token.clone(),
+            token: settings.token.clone(),
             members: machine.members().iter().map(stored).collect(),
             removed: machine.members().removed().collect(),
             applied,
@@ -83,27 +88,30 @@ impl Joining for DescribeService {
     }
 }
 
-/// Returns whether the member `asked` knows that this one has been removed.
-pub async fn says_removed(peers: &Peers, asked: u64, own: MemberId) -> bool {
-    let Some(channel) = peers.channel(asked, Lane::Forwarding) else { return false };
-    let answer = JoiningClient::new(channel).describe(DescribeRequest::default()).await;
-    answer.is_ok_and(|answer| {
-        let described = answer.into_inner();
-        described.cluster == peers.cluster().0 && described.removed.contains(&own.0)
+/// Returns whether the member `peer` knows that this one has been removed.
+pub async fn says_removed(peers: &Peers, peer: u64, local_id: MemberId) -> bool {
+    let Some(channel) = peers.channel(peer, Lane::Forwarding) else { return false };
+    let response = JoiningClient::new(channel).describe(DescribeRequest::default()).await;
+
+    response.is_ok_and(|response| {
+        let description = response.into_inner();
+        description.cluster == peers.cluster().0 && description.removed.contains(&local_id.0)
     })
 }
 
 /// Encodes the leader's response. An unknown outcome becomes a gRPC error.
-fn outcome(made: Result<ChangeResult, Error>) -> Result<MembershipOutcome, Status> {
+fn outcome(result: Result<ChangeResult, Error>) -> Result<MembershipOutcome, Status> {
     let refused = |refusal: Refusal| MembershipOutcome { refusal: refusal as i32, ..Default::default() };
-    match made {
+    match result {
         Ok((applied, members)) => {
             let members = members.iter().map(stored).collect();
             Ok(MembershipOutcome { refusal: Refusal::None as i32, applied, members })
         }
-        Err(Error::Membership(why)) => Ok(refused(said(why))),
+        Err(Error::Membership(reason)) => Ok(refused(said(reason))),
         Err(Error::Unavailable(Unavailable::NoLeader)) => Ok(refused(Refusal::NotLeader)),
-        Err(error) => Err(Status::unavailable(format!("tenure: the change has no outcome yet: {error:?}"))),
+        Err(error) => Err(Status::unavailable(format!(
+            "tenure: the outcome of the membership change is unknown: {error:?}"
+        ))),
     }
 }
 

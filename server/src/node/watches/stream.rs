@@ -76,20 +76,21 @@ impl WatchStream {
     fn check_permissions(&self) {
         let (changes, after) = self.state.lock().checking.unzip();
         let changes = changes.unwrap_or_else(|| *self.watches.auth_changes.borrow());
-        let watching: Vec<_> =
+        let intervals: Vec<_> =
             self.watches.hub.lock().watchers.intervals(self.id, after).take(CHECKS_PER_STEP).collect();
-        let checking = watching.get(CHECKS_PER_STEP - 1).map(|(last, _)| (changes, *last));
+        let checking = intervals.get(CHECKS_PER_STEP - 1).map(|(last, _)| (changes, *last));
 
         let mut denied = Vec::new();
         {
             let machine = self.watches.view.machine();
             let access = machine.access(self.author.as_ref());
-            for (watch_id, interval) in watching {
+            for (watch_id, interval) in intervals {
                 if let Err(refusal) = access.and_then(|access| access.read(&interval)) {
                     denied.push((watch_id, refusal));
                 }
             }
         }
+
         let mut hub = self.watches.hub.lock();
         denied.retain(|(watch_id, _)| hub.watchers.cancel(self.id, *watch_id));
         drop(hub);
@@ -196,13 +197,13 @@ impl WatchStream {
     }
 
     async fn finish_reading(&self) -> Result<(), Fatal> {
-        let ended = poll_fn(|context| match &mut self.state.lock().reading {
+        let result = poll_fn(|context| match &mut self.state.lock().reading {
             Some(reading) => reading.poll_join_next(context),
             None => None.into(),
         });
 
-        let Some(ended) = ended.await else { return Ok(()) };
-        ended.map_err(|error| Fatal(format!("a read of history failed: {error}")))?
+        let Some(result) = result.await else { return Ok(()) };
+        result.map_err(|error| Fatal(format!("cannot read history: {error}")))?
     }
 }
 

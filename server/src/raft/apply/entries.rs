@@ -17,7 +17,7 @@ use crate::{bulk, simulation};
 /// Work after which the apply task lets others run.
 pub(super) const TURN: Effort = Effort(2 * Effort::STEP.0);
 
-/// An entry's place in the log, and who waits for it.
+/// An entry's log position and the recipient of its response.
 struct Origin {
     log_id: LogId,
     proposal: Option<ProposalId>,
@@ -36,10 +36,27 @@ struct Applied {
     result: Result<Outcome, SkipReason>,
 }
 
+/// State of an entry after its first step.
+#[expect(clippy::large_enum_variant, reason = "boxing `Done` would allocate for every entry")]
+enum Progress {
+    Done(Applied),
+    Unfinished(Box<LargeEntry>),
+}
+
+impl Origin {
+    fn applied(self, outcome: Outcome) -> Progress {
+        Progress::Done(Applied { origin: self, result: Ok(outcome) })
+    }
+
+    fn skipped(self, reason: SkipReason) -> Progress {
+        Progress::Done(Applied { origin: self, result: Err(reason) })
+    }
+}
+
 impl StateMachine {
     pub(super) async fn apply_entries(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let view = self.view.clone();
-        let _changing = view.changes.lock().await;
+        let _guard = view.changes.lock().await;
 
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
@@ -54,7 +71,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies entries until the turn is over or one proves large, which is returned.
+    /// Applies entries until the budget is spent or one proves large, which is returned.
     fn apply_batch(
         &mut self,
         entries: &mut impl ExactSizeIterator<Item = EntryResponder<TypeConfig>>,
@@ -67,8 +84,8 @@ impl StateMachine {
 
         for entry in entries {
             match self.begin_entry(&mut batch, entry)? {
-                Ok(entry) => applied.push(entry),
-                Err(entry) => large = Some(entry),
+                Progress::Done(entry) => applied.push(entry),
+                Progress::Unfinished(entry) => large = Some(entry),
             }
             if large.is_some() || self.turn.is_spent() {
                 break;
@@ -83,7 +100,9 @@ impl StateMachine {
         view.publish(&machine);
         drop(machine);
 
-        applied.into_iter().for_each(|entry| self.report(entry));
+        for entry in applied {
+            self.report(entry);
+        }
         self.publish_applied();
         Ok(large)
     }
@@ -93,20 +112,18 @@ impl StateMachine {
         &mut self,
         batch: &mut Batch<'_>,
         (entry, responder): EntryResponder<TypeConfig>,
-    ) -> io::Result<Result<Applied, Box<LargeEntry>>> {
+    ) -> io::Result<Progress> {
         let mut origin = Origin { log_id: entry.log_id, proposal: None, responder };
         let proposal = match entry.payload {
             EntryPayload::Normal(proposal) => proposal,
-            EntryPayload::Blank => {
-                return Ok(Ok(Applied { origin, result: Ok(batch.no_command(Vec::new())) }));
-            }
+            EntryPayload::Blank => return Ok(origin.applied(batch.no_command(Vec::new()))),
             EntryPayload::Membership(membership) => {
                 batch.set_members(&codec::membership_message(&membership));
-                let voters = !membership.voter_ids().eq(self.membership.membership().voter_ids());
+                let voters_changed = !membership.voter_ids().eq(self.membership.membership().voter_ids());
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
 
-                let outcome = batch.no_command(vec![Effect::MembersChanged { voters }]);
-                return Ok(Ok(Applied { origin, result: Ok(outcome) }));
+                let outcome = batch.no_command(vec![Effect::MembersChanged { voters: voters_changed }]);
+                return Ok(origin.applied(outcome));
             }
         };
 
@@ -116,8 +133,8 @@ impl StateMachine {
         match id.map_or(Admission::First, |id| batch.admit(id)) {
             Admission::First => {}
             Admission::Repeated if planted::is(Bug::ApplyTwice) => {}
-            Admission::Repeated => return Ok(Ok(Applied { origin, result: Err(SkipReason::Repeated) })),
-            Admission::WithoutRun => return Ok(Ok(Applied { origin, result: Err(SkipReason::WithoutRun) })),
+            Admission::Repeated => return Ok(origin.skipped(SkipReason::Repeated)),
+            Admission::WithoutRun => return Ok(origin.skipped(SkipReason::WithoutRun)),
         }
 
         let mut execution = Execution::new(position(&origin.log_id), command);
@@ -125,13 +142,14 @@ impl StateMachine {
         let is_ready = batch.step(&mut execution, &mut effort).map_err(io::Error::other)?;
         self.turn.spend(Effort::STEP.0 - effort.0);
         if is_ready {
-            return Ok(Ok(Applied { origin, result: Ok(batch.finish(execution)) }));
+            return Ok(origin.applied(batch.finish(execution)));
         }
 
+        // `apply_large` admits the proposal again, in the batch that makes it visible.
         if id.is_some() {
             batch.undo_admission();
         }
-        Ok(Err(Box::new(LargeEntry { origin, execution })))
+        Ok(Progress::Unfinished(Box::new(LargeEntry { origin, execution })))
     }
 
     async fn apply_large(&mut self, entry: Box<LargeEntry>) -> io::Result<()> {
@@ -140,7 +158,8 @@ impl StateMachine {
 
         loop {
             tokio::task::yield_now().await;
-            let step = execution.step(&mut view.machine.write(), view.store(), &mut { Effort::STEP });
+            let mut effort = Effort::STEP;
+            let step = execution.step(&mut view.machine.write(), view.store(), &mut effort);
             if step.map_err(io::Error::other)? {
                 break;
             }
@@ -172,7 +191,8 @@ impl StateMachine {
                 self.listener.follow(position(&origin.log_id), effects);
             }
 
-            // A later compaction in the same batch is reported after this, so the history is intact.
+            // A later compaction in the same batch is reported after this, so the history is
+            // intact.
             let deferred = (!reads.scans.is_empty())
                 .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
             Reply { answer, revision, index: origin.log_id.index, deferred }

@@ -41,16 +41,16 @@ impl Exchange {
         peers: &Peers,
         target: u64,
         first: AppendRequest,
-        record: FollowerAnswers,
+        acks: FollowerAnswers,
     ) -> Result<Exchange, Status> {
-        let (questions, asked) = mpsc::channel(UNSENT_MAX);
-        let unanswered = VecDeque::from([record.sending(term(&first))]);
-        questions.try_send(first).map_err(|_| ended())?;
+        let (requests, receiver) = mpsc::channel(UNSENT_MAX);
+        let unacked = VecDeque::from([acks.sending(term(&first))]);
+        requests.try_send(first).map_err(|_| ended())?;
 
-        let mut request = peers.address(target, ReceiverStream::new(asked));
+        let mut request = peers.address(target, ReceiverStream::new(receiver));
         request.metadata_mut().insert(super::HEARTBEATS, MetadataValue::from_static("1"));
-        let answers = client.append(request).await?.into_inner();
-        Ok(Exchange { questions, answers, unanswered, target, record })
+        let responses = client.append(request).await?.into_inner();
+        Ok(Exchange { questions: requests, answers: responses, unanswered: unacked, target, record: acks })
     }
 
     /// Sends a heartbeat and returns the response to it, never to an earlier one. The response
@@ -64,43 +64,46 @@ impl Exchange {
     /// The stream has ended.
     pub async fn ask(
         &mut self,
-        question: AppendRequest,
+        request: AppendRequest,
         interval: Duration,
         repeat: impl Fn() -> bool,
     ) -> Result<AppendResponse, Status> {
-        let sent = self.record.sending(term(&question));
-        self.questions.send(question.clone()).await.map_err(|_| ended())?;
+        let sent = self.record.sending(term(&request));
+        self.questions.send(request.clone()).await.map_err(|_| ended())?;
         self.unanswered.push_back(sent);
-        self.answer(question, interval, repeat).await
+        self.answer(request, interval, repeat).await
     }
 
     /// Waits for the response to the last heartbeat sent; see [`Exchange::ask`].
     pub async fn answer(
         &mut self,
-        question: AppendRequest,
+        request: AppendRequest,
         interval: Duration,
         repeat: impl Fn() -> bool,
     ) -> Result<AppendResponse, Status> {
-        let mut earlier = self.unanswered.len() - 1;
-        let mut pause = pin!(sleep(interval));
+        let mut responses_to_skip = self.unanswered.len() - 1;
+        let mut timer = pin!(sleep(interval));
+
         loop {
             tokio::select! {
                 biased;
-                answer = self.answers.message() => {
-                    let answer = answer?.ok_or_else(ended)?;
+                response = self.answers.message() => {
+                    let response = response?.ok_or_else(ended)?;
                     let sent = self.unanswered.pop_front();
-                    if let Some(sent) = sent.filter(|_| matches!(answer.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_)))) {
+                    let is_accepted = matches!(response.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_)));
+                    if is_accepted && let Some(sent) = sent {
                         self.record.add(self.target, sent);
                     }
-                    if earlier == 0 {
-                        return Ok(answer);
+
+                    if responses_to_skip == 0 {
+                        return Ok(response);
                     }
-                    earlier -= 1;
+                    responses_to_skip -= 1;
                 }
-                () = &mut pause => {
-                    pause.set(sleep(interval));
-                    let sent = self.record.sending(term(&question));
-                    if repeat() && self.questions.try_send(question.clone()).is_ok() {
+                () = &mut timer => {
+                    timer.set(sleep(interval));
+                    let sent = self.record.sending(term(&request));
+                    if repeat() && self.questions.try_send(request.clone()).is_ok() {
                         self.unanswered.push_back(sent);
                     }
                 }

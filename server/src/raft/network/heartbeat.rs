@@ -40,12 +40,12 @@ impl Connection {
             self.heartbeats.contacts.lock().acknowledge(self.target, term, matched.index);
         }
 
-        let since = Stopwatch::start();
+        let stopwatch = Stopwatch::start();
         let timeout = self.peers.answer_timeout();
         let response = tokio::time::timeout(timeout, self.heartbeat(message::append_request(request), term))
             .await
-            .map_err(|_| self.unreachable("it does not answer in time"))??;
-        let round_trip = since.read();
+            .map_err(|_| self.unreachable("the request timed out"))??;
+        let round_trip = stopwatch.read();
         self.meter.answered(round_trip);
 
         let record = HeartbeatResponse {
@@ -82,24 +82,25 @@ impl Connection {
         request: AppendRequest,
         term: u64,
     ) -> Result<AppendResponse, Unreachable<TypeConfig>> {
-        let Heartbeats { interval, contacts, answers } = self.heartbeats.clone();
+        let Heartbeats { interval, contacts, answers: acks } = self.heartbeats.clone();
         // Repetitions would otherwise make the voters reject the next leader.
-        let leads_on = || {
+        let is_still_leader = || {
             let table = contacts.lock();
             table.transferred != term && table.muted != Some(term)
         };
-        if let Some(exchange) = &mut self.exchange
-            && let Ok(answer) = exchange.ask(request.clone(), interval, leads_on).await
+
+        if let Some(stream) = &mut self.exchange
+            && let Ok(response) = stream.ask(request.clone(), interval, is_still_leader).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
 
         self.exchange = None;
         let client = self.client(Lane::Control)?;
-        let opened = Exchange::open(client, &self.peers, self.target, request.clone(), answers).await;
-        let exchange = self.exchange.insert(opened.map_err(|status| self.refused(&status))?);
-        let answer = exchange.answer(request, interval, leads_on).await;
-        answer.map_err(|status| {
+        let opened = Exchange::open(client, &self.peers, self.target, request.clone(), acks).await;
+        let stream = self.exchange.insert(opened.map_err(|status| self.refused(&status))?);
+        let response = stream.answer(request, interval, is_still_leader).await;
+        response.map_err(|status| {
             self.exchange = None;
             self.refused(&status)
         })

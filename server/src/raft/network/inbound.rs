@@ -38,10 +38,10 @@ pub struct Inbound {
 }
 
 impl Inbound {
-    pub fn start(raft: Raft, guard: LogGuard, contacts: Contacts, election: Duration) -> Inbound {
+    pub fn start(raft: Raft, guard: LogGuard, contacts: Contacts, election_timeout: Duration) -> Inbound {
         let (latest, heartbeats) = watch::channel(None);
-        tokio::spawn(relay(raft.clone(), heartbeats, election / RELAYS_PER_TIMEOUT));
-        Inbound { raft, guard, contacts, election, latest }
+        tokio::spawn(relay(raft.clone(), heartbeats, election_timeout / RELAYS_PER_TIMEOUT));
+        Inbound { raft, guard, contacts, election: election_timeout, latest }
     }
 
     /// Returns whether this member should not become the leader.
@@ -90,11 +90,11 @@ impl Inbound {
     }
 }
 
-/// Passes heartbeats to openraft until it stops. Of those that arrive within `pause`, it gets the
-/// last one.
-async fn relay(raft: Raft, heartbeats: watch::Receiver<Option<Request>>, pause: Duration) {
+/// Passes heartbeats to openraft until it stops. Of those that arrive within `interval`, it gets
+/// the last one.
+async fn relay(raft: Raft, heartbeats: watch::Receiver<Option<Request>>, interval: Duration) {
     let requests = stream::unfold(heartbeats, |mut heartbeats| async move {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(interval).await;
         heartbeats.changed().await.ok()?;
         let request = heartbeats.borrow_and_update().clone()?;
         Some((request, heartbeats))

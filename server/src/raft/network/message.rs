@@ -1,6 +1,6 @@
-//! Converts between the consensus library's messages and ours. Messages from peers are checked for
-//! everything that the library takes for granted, and an invalid one is refused with an error.
-//! Payloads are passed on without copying.
+//! Converts between openraft's messages and ours. Messages from peers are checked for everything
+//! that openraft takes for granted, and an invalid one is refused with an error. Payloads are
+//! passed on without copying.
 
 use std::io;
 
@@ -23,32 +23,33 @@ pub fn vote_message(vote: &Vote) -> RaftVote {
     RaftVote { term, node, committed }
 }
 
-pub fn vote(sent: Option<RaftVote>) -> io::Result<Vote> {
-    let RaftVote { term, node, committed } = sent.ok_or_else(|| malformed("it carries no vote"))?;
+pub fn vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
+    let RaftVote { term, node, committed } = encoded.ok_or_else(|| malformed("the vote is missing"))?;
     Ok(codec::vote(disk::Vote { term, node, committed }))
 }
 
 /// Decodes the vote of a leader. Only an elected leader may send entries.
-pub fn leaders_vote(sent: Option<RaftVote>) -> io::Result<Vote> {
-    let vote = vote(sent)?;
-    if vote.committed { Ok(vote) } else { Err(malformed("its sender was not elected")) }
+pub fn leaders_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
+    let vote = vote(encoded)?;
+    if vote.committed { Ok(vote) } else { Err(malformed("the sender is not an elected leader")) }
 }
 
 pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let mut runs: Vec<EntryRun> = Vec::with_capacity(1);
-    let entries = request.entries.len();
+    let entry_count = request.entries.len();
     for entry in &request.entries {
         let id = codec::disk_id(&entry.log_id);
         let payload = codec::entry_bytes(entry);
         match runs.last_mut().filter(|run| run.term == id.term && run.node == id.node) {
             Some(run) => run.payloads.push(payload),
             None => {
-                let mut payloads = Vec::with_capacity(entries);
+                let mut payloads = Vec::with_capacity(entry_count);
                 payloads.push(payload);
                 runs.push(EntryRun { term: id.term, node: id.node, first: id.index, payloads });
             }
         }
     }
+
     AppendRequest {
         vote: Some(vote_message(&request.vote)),
         previous: request.prev_log_id.as_ref().map(position_message),
@@ -58,8 +59,8 @@ pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendReques
     }
 }
 
-/// Encodes a request that follows others on a stream. If it only tells what is committed, its answer
-/// would tell the leader nothing new.
+/// Encodes a request that follows others on a stream. One that only carries the commit index needs
+/// no response.
 pub fn next_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let silent = request.entries.is_empty();
     AppendRequest { silent, ..append_request(request) }
@@ -72,32 +73,36 @@ pub fn take_append_request(message: AppendRequest) -> io::Result<AppendEntriesRe
         Some(previous) => successor(previous.index)?,
         None => 0,
     };
-    let mut writer = previous.map(|id| *id.committed_leader_id());
+
+    let mut last_leader = previous.map(|id| *id.committed_leader_id());
     let mut entries = Vec::with_capacity(message.runs.iter().map(|run| run.payloads.len()).sum());
     for run in message.runs {
         let leader = CommittedLeaderId::new(run.term, run.node);
-        if run.first != next || writer.is_some_and(|before| leader < before) {
-            return Err(malformed("its entries do not follow each other"));
+        if run.first != next || last_leader.is_some_and(|last| leader < last) {
+            return Err(malformed("the entries are not consecutive"));
         }
-        writer = Some(leader);
+        last_leader = Some(leader);
+
         for payload in run.payloads {
             let id = disk::LogId { term: run.term, node: run.node, index: next };
             entries.push(codec::entry(id, payload)?);
             next = successor(next)?;
         }
     }
+
     let committed = message.committed.as_ref().map(position);
-    let own = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-    if writer.is_some_and(|writer| writer > own)
-        || committed.is_some_and(|id: LogId| *id.committed_leader_id() > own)
+    let sender = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
+    if last_leader.is_some_and(|last_leader| last_leader > sender)
+        || committed.is_some_and(|id: LogId| *id.committed_leader_id() > sender)
     {
-        return Err(malformed("it speaks of entries of a later leader than its sender"));
+        return Err(malformed("it refers to entries of a later leader than the sender"));
     }
+
     Ok(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })
 }
 
 fn successor(index: u64) -> io::Result<u64> {
-    index.checked_add(1).ok_or_else(|| malformed("its indexes run over"))
+    index.checked_add(1).ok_or_else(|| malformed("the log index overflows"))
 }
 
 pub fn append_response(result: &StreamAppendResult<TypeConfig>) -> AppendResponse {
@@ -115,16 +120,16 @@ pub fn take_append_response(message: AppendResponse) -> io::Result<StreamAppendR
         Some(Outcome::Durable(id)) => Ok(Ok(Some(position(&id)))),
         Some(Outcome::Nothing(_)) => Ok(Ok(None)),
         Some(Outcome::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(position(&id)))),
-        Some(Outcome::Later(sent)) => Ok(Err(StreamAppendError::HigherVote(vote(Some(sent))?))),
-        None => Err(malformed("it answers nothing that this version knows")),
+        Some(Outcome::Later(encoded)) => Ok(Err(StreamAppendError::HigherVote(vote(Some(encoded))?))),
+        None => Err(malformed("unknown append outcome")),
     }
 }
 
-pub fn ballot_request(request: &VoteRequest<TypeConfig>, pre: bool) -> BallotRequest {
+pub fn ballot_request(request: &VoteRequest<TypeConfig>, is_pre_vote: bool) -> BallotRequest {
     BallotRequest {
         vote: Some(vote_message(&request.vote)),
         last: request.last_log_id.as_ref().map(position_message),
-        pre,
+        pre: is_pre_vote,
         transfer: request.leadership_transfer,
     }
 }
@@ -171,16 +176,16 @@ pub fn transfer_response(response: &TransferLeaderResponse<TypeConfig>) -> Trans
     TransferResponse { accepted: false, vote, last }
 }
 
-/// Decodes the response to `request`, which the library expects to be repeated in the result.
+/// Decodes the response to `request`, which openraft expects to be repeated in the result.
 pub fn take_transfer_response(
     message: TransferResponse,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> io::Result<TransferLeaderResponse<TypeConfig>> {
     Ok(match (message.accepted, message.vote) {
         (true, _) => Ok(()),
-        (false, Some(sent)) => Err(TransferLeaderError::VoteChanged {
+        (false, Some(encoded)) => Err(TransferLeaderError::VoteChanged {
             expected: *request.from_leader(),
-            actual: vote(Some(sent))?,
+            actual: vote(Some(encoded))?,
         }),
         (false, None) => Err(TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
@@ -189,6 +194,6 @@ pub fn take_transfer_response(
     })
 }
 
-fn malformed(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a peer's message makes no sense: {why}"))
+fn malformed(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid message from a peer: {reason}"))
 }

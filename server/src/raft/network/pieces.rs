@@ -1,5 +1,5 @@
-//! Splits a snapshot into pieces for sending and joins them at the receiver, which verifies their
-//! counts and checksum. Reading and writing a piece blocks on the disk, so callers do it outside
+//! Splits a snapshot into chunks for sending and joins them at the receiver, which verifies their
+//! counts and checksum. Reading and writing a chunk blocks on the disk, so callers do it outside
 //! the async runtime.
 
 use std::io;
@@ -16,7 +16,7 @@ use tenure_state::Place;
 
 use crate::raft::snapshot::{ReceivedState, StateLoader};
 
-/// Approximate size of a piece, in bytes. Large enough to make the cost per message negligible, and
+/// Approximate size of a chunk, in bytes. Large enough to make the cost per message negligible, and
 /// small enough to hold a few in memory.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -29,9 +29,9 @@ struct ContentSummary {
 }
 
 impl ContentSummary {
-    fn record(&mut self, place: &[u8], bytes: &[u8]) {
+    fn record(&mut self, record_id: &[u8], bytes: &[u8]) {
         self.records += 1;
-        self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, place), bytes);
+        self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, record_id), bytes);
     }
 
     fn pair(&mut self, key: &[u8], value: &[u8]) {
@@ -40,7 +40,7 @@ impl ContentSummary {
     }
 }
 
-/// Splits a snapshot of this member's store into pieces.
+/// Splits a snapshot of this member's store into chunks.
 pub struct SnapshotSplitter {
     records: Scan,
     pairs: MetaScan,
@@ -60,14 +60,15 @@ impl SnapshotSplitter {
         let applied = snapshot.applied().cloned().unwrap_or_default();
         let applied = internal::Applied::decode(applied).map_err(io::Error::other)?;
         let head = SnapshotHead { vote: Some(vote), applied: Some(applied) };
+
         let records = snapshot.records();
         let pairs = snapshot.meta();
         Ok(SnapshotSplitter { records, pairs, next: Next::Head(head), sum: ContentSummary::default() })
     }
 
-    /// Returns the next piece, or `None` after the last one.
+    /// Returns the next chunk, or `None` after the last one.
     pub fn piece(&mut self) -> io::Result<Option<SnapshotPiece>> {
-        let piece = match std::mem::replace(&mut self.next, Next::Records) {
+        let chunk = match std::mem::replace(&mut self.next, Next::Records) {
             Next::Head(head) => Piece::Head(head),
             Next::Records => {
                 let records = self.some_records()?;
@@ -94,27 +95,31 @@ impl SnapshotSplitter {
                 return Ok(None);
             }
         };
-        Ok(Some(SnapshotPiece { piece: Some(piece) }))
+
+        Ok(Some(SnapshotPiece { piece: Some(chunk) }))
     }
 
     fn some_records(&mut self) -> io::Result<SnapshotRecords> {
         let mut records = Vec::new();
         let mut bytes = 0;
+
         while bytes < PIECE_BYTES
             && let Some(record) = self.records.next()
         {
-            let (place, record) = record.map_err(io::Error::other)?;
-            let place = Bytes::copy_from_slice(&place.encode());
-            self.sum.record(&place, &record);
-            bytes += place.len() + record.len();
-            records.push(SnapshotRecord { place, bytes: record });
+            let (record_id, record) = record.map_err(io::Error::other)?;
+            let record_id = Bytes::copy_from_slice(&record_id.encode());
+            self.sum.record(&record_id, &record);
+            bytes += record_id.len() + record.len();
+            records.push(SnapshotRecord { place: record_id, bytes: record });
         }
+
         Ok(SnapshotRecords { records })
     }
 
     fn some_pairs(&mut self) -> io::Result<SnapshotPairs> {
         let mut pairs = Vec::new();
         let mut bytes = 0;
+
         while bytes < PIECE_BYTES
             && let Some(pair) = self.pairs.next()
         {
@@ -123,38 +128,40 @@ impl SnapshotSplitter {
             bytes += key.len() + value.len();
             pairs.push(SnapshotPair { key, value });
         }
+
         Ok(SnapshotPairs { pairs })
     }
 }
 
-/// Joins all pieces after the head.
+/// Joins all chunks after the head.
 pub struct SnapshotAssembler {
     filling: StateLoader,
     sum: ContentSummary,
 }
 
-/// Result of adding a piece.
+/// Result of adding a chunk.
 pub enum Assembled {
     More(Box<SnapshotAssembler>),
     Whole(Box<ReceivedState>),
 }
 
 impl SnapshotAssembler {
-    pub fn new(filling: StateLoader) -> Box<SnapshotAssembler> {
-        Box::new(SnapshotAssembler { filling, sum: ContentSummary::default() })
+    pub fn new(loader: StateLoader) -> Box<SnapshotAssembler> {
+        Box::new(SnapshotAssembler { filling: loader, sum: ContentSummary::default() })
     }
 
-    /// Adds a piece.
+    /// Adds a chunk.
     ///
     /// # Errors
-    /// The piece is invalid, or the disk failed. Everything joined so far is discarded.
-    pub fn take(mut self: Box<Self>, piece: SnapshotPiece) -> io::Result<Assembled> {
-        match piece.piece {
+    /// The chunk is invalid, or the disk failed. Everything joined so far is discarded.
+    pub fn take(mut self: Box<Self>, chunk: SnapshotPiece) -> io::Result<Assembled> {
+        match chunk.piece {
             Some(Piece::Records(records)) => {
-                for SnapshotRecord { place, bytes } in records.records {
-                    self.sum.record(&place, &bytes);
-                    let place = Place::decode(&place).ok_or_else(|| malformed("a record has no place"))?;
-                    self.filling.record(place, bytes)?;
+                for SnapshotRecord { place: record_id, bytes } in records.records {
+                    self.sum.record(&record_id, &bytes);
+                    let record_id = Place::decode(&record_id)
+                        .ok_or_else(|| malformed("a record has an invalid revision"))?;
+                    self.filling.record(record_id, bytes)?;
                 }
                 Ok(Assembled::More(self))
             }
@@ -167,19 +174,19 @@ impl SnapshotAssembler {
             }
             Some(Piece::End(SnapshotEnd { records, pairs, checksum })) => {
                 if (ContentSummary { records, pairs, checksum }) != self.sum {
-                    return Err(malformed("it is not what was sent"));
+                    return Err(malformed("the checksum or record count does not match"));
                 }
                 Ok(Assembled::Whole(Box::new(self.filling.finish()?)))
             }
-            Some(Piece::Head(_)) => Err(malformed("it has two heads")),
-            None => Err(malformed("it has a piece that this version does not know")),
+            Some(Piece::Head(_)) => Err(malformed("duplicate header")),
+            None => Err(malformed("unknown chunk type")),
         }
     }
 }
 
-pub fn malformed(why: &str) -> io::Error {
+pub fn malformed(reason: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("a snapshot cannot be used: {why}; have it sent again"),
+        format!("invalid snapshot: {reason}; the leader must send it again"),
     )
 }

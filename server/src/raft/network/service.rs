@@ -1,4 +1,4 @@
-//! Answers the other members' consensus calls. Each call names its caller and the member that it is
+//! Handles the other members' consensus calls. Each call names its caller and the member that it is
 //! meant for, and is refused if that is not this member. An invalid message ends the call with an
 //! error and changes nothing.
 
@@ -37,7 +37,7 @@ const UNWRITTEN_BYTES_MAX: u32 = 8 << 20;
 /// of any size that the log accepts.
 const MESSAGE_BYTES_MAX: usize = tenure_disk::wal::PAYLOAD_BYTES_MAX + (1 << 20);
 
-/// Answers the other members' calls.
+/// Handles the other members' calls.
 #[derive(Clone)]
 pub struct Service {
     raft: Raft,
@@ -58,11 +58,11 @@ impl Service {
     pub fn new(
         raft: Raft,
         peers: Peers,
-        taker: SnapshotReceiver,
+        snapshot_receiver: SnapshotReceiver,
         inbound: Inbound,
         detector: FailureDetector,
     ) -> ReplicationServer<Service> {
-        let service = Service { raft, peers, taker, inbound, detector };
+        let service = Service { raft, peers, taker: snapshot_receiver, inbound, detector };
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
@@ -74,18 +74,18 @@ impl Service {
     ) -> impl Stream<Item = Result<AppendResponse, Status>> + use<> {
         let state = (self.clone(), requests, self.detector.watch_stream());
         futures::stream::try_unfold(Some(state), move |state| async move {
-            let Some((service, mut requests, watched)) = state else { return Ok(None) };
+            let Some((service, mut requests, guard)) = state else { return Ok(None) };
             let Some(message) = requests.message().await? else { return Ok(None) };
 
             let (request, _) = take(message, caller)?;
             let (response, accepted) =
                 service.inbound.heartbeat(request).await.map_err(|error| service.stopped(error))?;
-            Ok(Some((response, accepted.then_some((service, requests, watched)))))
+            Ok(Some((response, accepted.then_some((service, requests, guard)))))
         })
     }
 
     fn stopped<E: std::fmt::Display>(&self, error: E) -> Status {
-        Status::unavailable(format!("member {} takes no part any more: {error}", self.peers.own()))
+        Status::unavailable(format!("Raft has stopped on member {}: {error}", self.peers.own()))
     }
 }
 
@@ -102,40 +102,38 @@ impl Replication for Service {
             return Ok(Response::new(self.heartbeats(request.into_inner(), caller).boxed()));
         }
 
-        let waiting = Arc::new(Waiting::default());
-        let input = incoming(request.into_inner(), caller, waiting.clone(), self);
+        let window = Arc::new(Waiting::default());
+        let input = incoming(request.into_inner(), caller, window.clone(), self);
+
         let service = self.clone();
-        let last = waiting.clone();
-        let answers = self
-            .raft
-            .stream_append(input)
-            .filter_map(move |outcome| {
-                let silent = waiting.release();
-                let answer = match outcome {
-                    Ok(Ok(_)) if silent => None,
-                    Ok(outcome) => Some(Ok(message::append_response(&outcome))),
-                    Err(fatal) => Some(Err(service.stopped(fatal))),
-                };
-                future::ready(answer)
+        let response_window = window.clone();
+        let responses = self.raft.stream_append(input).filter_map(move |outcome| {
+            let silent = response_window.release();
+            future::ready(match outcome {
+                Ok(Ok(_)) if silent => None,
+                Ok(outcome) => Some(Ok(message::append_response(&outcome))),
+                Err(fatal) => Some(Err(service.stopped(fatal))),
             })
-            .chain(futures::stream::iter([()]).filter_map(move |()| {
-                let spoiled = last.spoiled.lock().take();
-                async { spoiled.map(Err) }
-            }));
-        Ok(Response::new(answers.boxed()))
+        });
+
+        // An invalid request is reported after the responses to all earlier ones.
+        let trailing_error = futures::stream::iter([()])
+            .filter_map(move |()| future::ready(window.spoiled.lock().take().map(Err)));
+        Ok(Response::new(responses.chain(trailing_error).boxed()))
     }
 
     async fn ballot(&self, request: Request<BallotRequest>) -> Result<Response<BallotResponse>, Status> {
         let caller = self.peers.caller(request.metadata())?;
         let message = request.into_inner();
-        let pre = message.pre;
+        let is_pre_vote = message.pre;
         let request = message::take_ballot_request(message).map_err(invalid_snapshot)?;
         check_voter(request.vote.leader_id.node_id, caller)?;
         if let Some(failure) = self.inbound.guard.failure() {
             return Err(self.stopped(failure));
         }
 
-        let response = if pre { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
+        let response =
+            if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         let response = response.map_err(|error| self.stopped(error))?;
         Ok(Response::new(message::ballot_response(&response)))
     }
@@ -146,11 +144,12 @@ impl Replication for Service {
     ) -> Result<Response<SnapshotReceipt>, Status> {
         let caller = self.peers.caller(request.metadata())?;
         let service = self.clone();
-        let pieces = request.into_inner();
+        let chunks = request.into_inner();
+
         // Runs in a task of its own, because the caller may disconnect at any time. The task then
         // still cleans up in the background thread, where it may block on the disk.
-        let taken = tokio::spawn(async move { service.receive_snapshot(pieces, caller).await });
-        let vote = taken.await.map_err(|error| self.stopped(error))??;
+        let task = tokio::spawn(async move { service.receive_snapshot(chunks, caller).await });
+        let vote = task.await.map_err(|error| self.stopped(error))??;
         Ok(Response::new(SnapshotReceipt { vote: Some(message::vote_message(&vote)) }))
     }
 
@@ -177,28 +176,33 @@ impl Replication for Service {
 impl Service {
     async fn receive_snapshot(
         &self,
-        mut pieces: Streaming<SnapshotPiece>,
+        mut chunks: Streaming<SnapshotPiece>,
         caller: MemberId,
     ) -> Result<Vote, Status> {
-        let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = pieces.message().await? else {
-            return Err(invalid_snapshot(malformed("it begins without a head")));
+        let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = chunks.message().await? else {
+            return Err(invalid_snapshot(malformed("the header is missing")));
         };
         let vote = message::leaders_vote(head.vote).map_err(invalid_snapshot)?;
         check_voter(vote.leader_id.node_id, caller)?;
         let applied = head.applied.unwrap_or_default();
         let meta = snapshot::meta(&applied).map_err(invalid_snapshot)?;
-        if let Some(later) = self.judge(&vote, &meta)? {
-            return Ok(later);
+        if let Some(higher_vote) = self.judge(&vote, &meta)? {
+            return Ok(higher_vote);
         }
-        tracing::info!(from = %caller, index = meta.last_log_id.map_or(0, |id| id.index), "a snapshot is coming");
+
+        tracing::info!(from = %caller, index = meta.last_log_id.map_or(0, |id| id.index), "receiving a snapshot");
         let SnapshotReceiver { view, record_bytes_max } = self.taker.clone();
         let background = Background::start("snapshot-take").map_err(failed)?;
-        let begun = work(&background, move || StateLoader::begin(&view, applied, record_bytes_max)).await?;
-        let received = join(pieces, SnapshotAssembler::new(begun), &background).await?;
+        let loader =
+            run_in_background(&background, move || StateLoader::begin(&view, applied, record_bytes_max))
+                .await?;
+        let received = join(chunks, SnapshotAssembler::new(loader), &background).await?;
+
         // The term or the log may have changed meanwhile.
-        if let Some(later) = self.judge(&vote, &meta)? {
-            return Ok(later);
+        if let Some(higher_vote) = self.judge(&vote, &meta)? {
+            return Ok(higher_vote);
         }
+
         let snapshot = Snapshot { meta, snapshot: Data::Received(received) };
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
         Ok(response.map_err(|fatal| self.stopped(fatal))?.vote)
@@ -208,7 +212,7 @@ impl Service {
     /// longer leads.
     ///
     /// # Errors
-    /// No leader of this cluster can have sent this snapshot, and the library would fail if it were
+    /// No leader of this cluster can have sent this snapshot, and openraft would fail if it were
     /// installed.
     fn judge(&self, vote: &Vote, meta: &Meta) -> Result<Option<Vote>, Status> {
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -216,48 +220,52 @@ impl Service {
         if rank(&metrics.vote) > rank(vote) {
             return Ok(Some(metrics.vote));
         }
+
         let Some(last) = meta.last_log_id else {
-            return Err(invalid_snapshot(malformed("it holds nothing")));
+            return Err(invalid_snapshot(malformed("it has no last log ID")));
         };
-        let beyond =
+        let is_from_later_leader =
             *last.committed_leader_id() > CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-        let against = metrics
+        let overwrites_committed = metrics
             .local_committed
             .is_some_and(|committed| last > committed && last.index <= committed.index);
-        if beyond || against {
-            return Err(invalid_snapshot(malformed("it contradicts the log here")));
+        if is_from_later_leader || overwrites_committed {
+            return Err(invalid_snapshot(malformed("it conflicts with the local log")));
         }
         Ok(None)
     }
 }
 
-/// Receives the pieces until the snapshot is complete.
+/// Receives the chunks until the snapshot is complete.
 async fn join(
-    mut pieces: Streaming<SnapshotPiece>,
-    mut joiner: Box<SnapshotAssembler>,
+    mut chunks: Streaming<SnapshotPiece>,
+    mut assembler: Box<SnapshotAssembler>,
     background: &Background,
 ) -> Result<Box<ReceivedState>, Status> {
     loop {
-        let piece = match pieces.message().await {
-            Ok(Some(piece)) => piece,
-            broken => {
-                work(background, move || {
-                    drop(joiner);
+        let chunk = match chunks.message().await {
+            Ok(Some(chunk)) => chunk,
+            result => {
+                run_in_background(background, move || {
+                    drop(assembler);
                     Ok(())
                 })
                 .await?;
-                return Err(broken.err().unwrap_or_else(|| invalid_snapshot(malformed("it ends too early"))));
+                return Err(result.err().unwrap_or_else(|| {
+                    invalid_snapshot(malformed("the stream ended before the last chunk"))
+                }));
             }
         };
-        match work(background, move || joiner.take(piece)).await? {
-            Assembled::More(more) => joiner = more,
+
+        match run_in_background(background, move || assembler.take(chunk)).await? {
+            Assembled::More(incomplete) => assembler = incomplete,
             Assembled::Whole(received) => return Ok(received),
         }
     }
 }
 
 /// Runs the part of receiving a snapshot that blocks on the disk.
-async fn work<T: Send + 'static>(
+async fn run_in_background<T: Send + 'static>(
     background: &Background,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
@@ -287,21 +295,22 @@ struct Held {
 
 impl Default for Waiting {
     fn default() -> Waiting {
-        let room = Arc::new(Semaphore::new(UNWRITTEN_BYTES_MAX as usize));
-        Waiting { room, held: Mutex::default(), spoiled: Mutex::default() }
+        let capacity = Arc::new(Semaphore::new(UNWRITTEN_BYTES_MAX as usize));
+        Waiting { room: capacity, held: Mutex::default(), spoiled: Mutex::default() }
     }
 }
 
 impl Waiting {
     async fn hold(&self, bytes: usize, silent: bool) {
-        let share = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNWRITTEN_BYTES_MAX);
-        let share = if share == 0 { None } else { self.room.clone().acquire_many_owned(share).await.ok() };
-        self.held.lock().push_back(Held { _share: share, silent });
+        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNWRITTEN_BYTES_MAX);
+        let permit =
+            if permits == 0 { None } else { self.room.clone().acquire_many_owned(permits).await.ok() };
+        self.held.lock().push_back(Held { _share: permit, silent });
     }
 
-    /// Releases the oldest request, and returns whether its success needs no answer.
+    /// Releases the oldest request, and returns whether its success needs no response.
     fn release(&self) -> bool {
-        self.held.lock().pop_front().is_some_and(|held| held.silent)
+        self.held.lock().pop_front().is_some_and(|append| append.silent)
     }
 }
 
@@ -309,12 +318,12 @@ impl Waiting {
 fn incoming(
     requests: Streaming<AppendRequest>,
     caller: MemberId,
-    waiting: Arc<Waiting>,
+    window: Arc<Waiting>,
     service: &Service,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
-    let state = (requests, waiting, service.clone(), service.detector.watch_stream());
-    futures::stream::unfold(state, move |(mut requests, waiting, service, watched)| async move {
-        let taken = match requests.message().await {
+    let state = (requests, window, service.clone(), service.detector.watch_stream());
+    futures::stream::unfold(state, move |(mut requests, window, service, guard)| async move {
+        let decoded = match requests.message().await {
             Ok(Some(message)) => {
                 let silent = message.silent;
                 take(message, caller).and_then(|(request, bytes)| {
@@ -325,13 +334,14 @@ fn incoming(
             Ok(None) => Ok(None),
             Err(status) => Err(status),
         };
-        match taken {
+
+        match decoded {
             Ok(Some((request, bytes, silent))) => {
-                waiting.hold(bytes, silent).await;
-                return Some((request, (requests, waiting, service, watched)));
+                window.hold(bytes, silent).await;
+                return Some((request, (requests, window, service, guard)));
             }
             Ok(None) => {}
-            Err(status) => *waiting.spoiled.lock() = Some(status),
+            Err(status) => *window.spoiled.lock() = Some(status),
         }
         None
     })
@@ -348,11 +358,11 @@ fn take(
 }
 
 /// Checks that a caller uses its own vote, not another member's.
-fn check_voter(voted: u64, caller: MemberId) -> Result<(), Status> {
-    if voted == caller.0 {
+fn check_voter(voter: u64, caller: MemberId) -> Result<(), Status> {
+    if voter == caller.0 {
         return Ok(());
     }
-    Err(Status::invalid_argument(format!("tenure: member {caller} calls with the vote of member {voted:x}")))
+    Err(Status::invalid_argument(format!("tenure: member {caller} sent the vote of member {voter:x}")))
 }
 
 fn invalid_snapshot(error: io::Error) -> Status {

@@ -53,44 +53,50 @@ fn request() -> AppendRequest {
 }
 
 #[test]
-fn entries_pass_between_members_unchanged_and_uncopied() {
+fn entries_round_trip_without_copying() {
     let sent = request();
-    let taken: AppendEntriesRequest<TypeConfig> = message::take_append_request(sent.clone()).unwrap();
+    let decoded: AppendEntriesRequest<TypeConfig> = message::take_append_request(sent.clone()).unwrap();
+
     let indexes: Vec<_> =
-        taken.entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect();
+        decoded.entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect();
     assert_eq!(indexes, [(5, 11), (5, 12), (7, 13)]);
-    let EntryPayload::Normal(Proposal(first)) = &taken.entries[0].payload else { panic!("a command") };
+    let EntryPayload::Normal(Proposal(first)) = &decoded.entries[0].payload else {
+        panic!("expected a command")
+    };
     assert_eq!(first.as_ptr(), sent.runs[0].payloads[0].as_ptr());
-    assert_eq!(message::append_request(taken), sent);
+    assert_eq!(message::append_request(decoded), sent);
 }
 
 #[test]
 fn only_requests_without_entries_are_silent() {
-    let taken = |request| message::take_append_request(request).unwrap();
-    assert!(!message::next_append_request(taken(request())).silent);
-    assert!(message::next_append_request(taken(AppendRequest { runs: Vec::new(), ..request() })).silent);
+    let decode = |request| message::take_append_request(request).unwrap();
+    assert!(!message::next_append_request(decode(request())).silent);
+    assert!(message::next_append_request(decode(AppendRequest { runs: Vec::new(), ..request() })).silent);
 }
 
 #[test]
-fn nonsense_from_a_peer_is_an_error() {
-    type Spoil = fn(&mut AppendRequest);
-    let spoilt: [(&str, Spoil); 9] = [
-        ("no vote", |it| it.vote = None),
-        ("a vote that nobody granted", |it| it.vote = Some(RaftVote { committed: false, ..VOTE })),
-        ("a gap", |it| it.runs[0].first = 12),
-        ("a gap between runs", |it| it.runs[1].first = 14),
-        ("an earlier leader after a later one", |it| it.runs[1].term = 4),
-        ("entries of a leader to come", |it| it.runs[1].term = 8),
-        ("a commit of a leader to come", |it| {
-            it.committed = Some(LogPosition { term: 8, node: 3, index: 12 })
+fn invalid_append_request_is_rejected() {
+    type Corruption = fn(&mut AppendRequest);
+    let cases: [(&str, Corruption); 9] = [
+        ("no vote", |message| message.vote = None),
+        ("uncommitted vote", |message| message.vote = Some(RaftVote { committed: false, ..VOTE })),
+        ("a gap", |message| message.runs[0].first = 12),
+        ("a gap between runs", |message| message.runs[1].first = 14),
+        ("an earlier leader after a later one", |message| message.runs[1].term = 4),
+        ("entries of a later leader", |message| message.runs[1].term = 8),
+        ("commit of a later leader", |message| {
+            message.committed = Some(LogPosition { term: 8, node: 3, index: 12 })
         }),
-        ("indexes that run over", |it| it.previous = Some(LogPosition { term: 5, node: 1, index: u64::MAX })),
-        ("a payload that is none", |it| it.runs[0].payloads[0] = Bytes::from_static(b"\xff\xff")),
+        ("index overflow", |message| {
+            message.previous = Some(LogPosition { term: 5, node: 1, index: u64::MAX })
+        }),
+        ("invalid payload", |message| message.runs[0].payloads[0] = Bytes::from_static(b"\xff\xff")),
     ];
-    for (what, spoil) in spoilt {
+
+    for (case, corrupt) in cases {
         let mut request = request();
-        spoil(&mut request);
-        assert!(message::take_append_request(request).is_err(), "{what}");
+        corrupt(&mut request);
+        assert!(message::take_append_request(request).is_err(), "{case}");
     }
 }
 
@@ -113,25 +119,26 @@ async fn filled(dir: &tempfile::TempDir, last: i64) -> Store {
         let at = Place::first_of(Revision(main));
         Write::Record { at, bytes: record.encode_to_vec().into() }
     };
+
     let applied = applied(500, last, false).encode_to_vec().into();
     store.write((2..=last).map(record).collect(), applied).unwrap();
     store.settled().await.unwrap();
     store
 }
 
-fn pieces(source: &Store) -> (Applied, Vec<SnapshotPiece>) {
-    let mut cutter = SnapshotSplitter::new(&source.snapshot().unwrap(), VOTE).unwrap();
-    let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = cutter.piece().unwrap() else {
-        panic!("the head comes first")
+fn split(source: &Store) -> (Applied, Vec<SnapshotPiece>) {
+    let mut splitter = SnapshotSplitter::new(&source.snapshot().unwrap(), VOTE).unwrap();
+    let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = splitter.piece().unwrap() else {
+        panic!("the first chunk must be the header")
     };
-    (head.applied.unwrap(), std::iter::from_fn(|| cutter.piece().unwrap()).collect())
+    (head.applied.unwrap(), std::iter::from_fn(|| splitter.piece().unwrap()).collect())
 }
 
-fn join(view: &View, applied: Applied, pieces: Vec<SnapshotPiece>) -> std::io::Result<bool> {
-    let mut joiner = SnapshotAssembler::new(StateLoader::begin(view, applied, 1 << 20)?);
-    for piece in pieces {
-        match joiner.take(piece)? {
-            Assembled::More(more) => joiner = more,
+fn join(view: &View, applied: Applied, chunks: Vec<SnapshotPiece>) -> std::io::Result<bool> {
+    let mut assembler = SnapshotAssembler::new(StateLoader::begin(view, applied, 1 << 20)?);
+    for chunk in chunks {
+        match assembler.take(chunk)? {
+            Assembled::More(incomplete) => assembler = incomplete,
             Assembled::Whole(received) => {
                 snapshot::install(view, Data::Received(received), 1 << 20)?;
                 return Ok(true);
@@ -142,31 +149,32 @@ fn join(view: &View, applied: Applied, pieces: Vec<SnapshotPiece>) -> std::io::R
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_whole_or_not_at_all() {
+async fn snapshot_is_installed_atomically() {
     let dir = tempfile::tempdir().unwrap();
-    let (head, sent) = pieces(&filled(&dir, 2_000).await);
-    assert!(sent.len() > 4, "{} pieces are too few to show anything", sent.len());
+    let (head, sent) = split(&filled(&dir, 2_000).await);
+    assert!(sent.len() > 4, "expected more than 4 chunks, got {}", sent.len());
     let target = View::new(Machine::new(1 << 20), store(&dir, "target"));
     let untouched = |view: &View| view.machine().revision() < Revision(2) && view.store().applied().is_none();
 
-    type Spoil = fn(&mut Vec<SnapshotPiece>);
-    let spoilt: [(&str, Spoil); 5] = [
-        ("broken off", |it| drop(it.pop())),
-        ("a piece is lost", |it| drop(it.remove(1))),
-        ("a piece comes twice", |it| it.insert(1, it[0].clone())),
-        ("a piece of another version", |it| it[1].piece = None),
-        ("a record that was changed on the way", |it| {
-            let Some(Piece::Records(SnapshotRecords { records })) = &mut it[0].piece else { panic!() };
+    type Corruption = fn(&mut Vec<SnapshotPiece>);
+    let cases: [(&str, Corruption); 5] = [
+        ("truncated stream", |chunks| drop(chunks.pop())),
+        ("missing chunk", |chunks| drop(chunks.remove(1))),
+        ("duplicate chunk", |chunks| chunks.insert(1, chunks[0].clone())),
+        ("unknown chunk type", |chunks| chunks[1].piece = None),
+        ("modified record", |chunks| {
+            let Some(Piece::Records(SnapshotRecords { records })) = &mut chunks[0].piece else { panic!() };
             let changed =
                 KeyValue { value: "other".into(), ..KeyValue::decode(records[3].bytes.clone()).unwrap() };
             records[3].bytes = changed.encode_to_vec().into();
         }),
     ];
-    for (what, spoil) in spoilt {
-        let mut pieces = sent.clone();
-        spoil(&mut pieces);
-        assert!(!join(&target, head.clone(), pieces).is_ok_and(|whole| whole), "{what}");
-        assert!(untouched(&target), "{what}");
+
+    for (case, corrupt) in cases {
+        let mut chunks = sent.clone();
+        corrupt(&mut chunks);
+        assert!(!join(&target, head.clone(), chunks).is_ok_and(|is_complete| is_complete), "{case}");
+        assert!(untouched(&target), "{case}");
     }
 
     assert!(join(&target, head, sent).unwrap());
@@ -177,14 +185,16 @@ async fn a_snapshot_arrives_whole_or_not_at_all() {
 /// The state and the log are separate files. After a crash between their updates, the member must
 /// not report missing files.
 #[tokio::test]
-async fn a_crash_between_the_snapshots_install_and_the_logs_purge_is_healed() {
+async fn start_recovers_from_crash_between_install_and_purge() {
     for installed in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let wal = Wal::open(Arc::new(Files), &dir.path().join("wal"), WalOptions::default()).unwrap();
         let store = store(&dir, "state");
         store.write(Vec::new(), applied(500, 9, installed).encode_to_vec().into()).unwrap();
         let view = Arc::new(View::new(Machine::new(1 << 20), store));
+
         let started = Consensus::start(options(), wal.clone(), view, Arc::new(NoListener), peers(2)).await;
+
         assert_eq!(started.is_ok(), installed);
         if let Ok(consensus) = started {
             assert_eq!(wal.state().last_purged, Some(wal::LogId { term: 5, node: 1, index: 500 }));
@@ -194,7 +204,7 @@ async fn a_crash_between_the_snapshots_install_and_the_logs_purge_is_healed() {
 }
 
 #[tokio::test]
-async fn a_silent_request_is_answered_only_if_it_is_refused() {
+async fn silent_request_gets_a_response_only_if_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(Arc::new(Files), &dir.path().join("wal"), WalOptions::default()).unwrap();
     let view = Arc::new(View::new(Machine::new(1 << 20), store(&dir, "state")));
@@ -206,8 +216,9 @@ async fn a_silent_request_is_answered_only_if_it_is_refused() {
     };
     let requests = [request(7, false), request(7, true), request(7, false), request(6, true)];
     let sent = peers(VOTE.node).address(2, futures::stream::iter(requests));
-    let answers = ReplicationClient::new(follower.replication()).append(sent).await.unwrap().into_inner();
-    let outcomes: Vec<_> = answers.map(|answer| answer.unwrap().outcome.unwrap()).collect().await;
+    let responses = ReplicationClient::new(follower.replication()).append(sent).await.unwrap().into_inner();
+
+    let outcomes: Vec<_> = responses.map(|response| response.unwrap().outcome.unwrap()).collect().await;
     assert!(
         matches!(outcomes[..], [Outcome::Nothing(_), Outcome::Nothing(_), Outcome::Later(_)]),
         "{outcomes:?}"
@@ -215,8 +226,8 @@ async fn a_silent_request_is_answered_only_if_it_is_refused() {
     follower.stop().await;
 }
 
-fn peers(own: u64) -> Peers {
-    Peers::new(ClusterId(1), MemberId(own), Arc::new(Tcp::default()), std::time::Duration::from_secs(1))
+fn peers(local_id: u64) -> Peers {
+    Peers::new(ClusterId(1), MemberId(local_id), Arc::new(Tcp::default()), std::time::Duration::from_secs(1))
 }
 
 fn options() -> Options {

@@ -51,10 +51,10 @@ fn followed_log(disk: &FakeDisk, workers: Workers) -> Wal {
 /// Returns the leader's state as of entry 100 of the second term.
 fn leaders_snapshot(dir: &Path) -> Snapshot {
     let store = Store::open(dir, StoreOptions::default()).unwrap();
-    let at = internal::LogPosition { term: 2, node: 2, index: 100 };
+    let position = internal::LogPosition { term: 2, node: 2, index: 100 };
     let applied = internal::Applied {
-        position: Some(at),
-        membership_position: Some(at),
+        position: Some(position),
+        membership_position: Some(position),
         membership: Some(internal::Membership {
             configs: vec![VoterSet { ids: vec![MEMBER, 2] }],
             nodes: [MEMBER, 2].map(|id| internal::Node { id, ..Default::default() }).into(),
@@ -62,8 +62,9 @@ fn leaders_snapshot(dir: &Path) -> Snapshot {
         revision: 1,
         ..Default::default()
     };
-    let note = Write::Meta { key: Bytes::from_static(b"~"), value: None };
-    store.write(vec![note], applied.encode_to_vec().into()).unwrap();
+
+    let write = Write::Meta { key: Bytes::from_static(b"~"), value: None };
+    store.write(vec![write], applied.encode_to_vec().into()).unwrap();
     store.settled().wait().unwrap();
     Snapshot { meta: meta(&applied).unwrap(), snapshot: Data::Kept(store.snapshot().unwrap()) }
 }
@@ -78,6 +79,7 @@ fn machine(view: &Arc<View>, log: &Log) -> StateMachine {
     let outgoing = OutgoingSnapshots::default();
     let meters = Meters::unread();
     let view = view.clone();
+
     StateMachine::new(
         SoleVoter::new(MEMBER),
         view,
@@ -102,6 +104,7 @@ async fn start(disk: &FakeDisk, state: &Path) -> Consensus {
         record_bytes_max: RECORD_BYTES_MAX,
         meters: Meters::unread(),
     };
+
     let wal = open_log(disk, Workers::Threads);
     Consensus::start(options, wal, view(state), Arc::new(NoListener), peers).await.unwrap()
 }
@@ -114,29 +117,32 @@ async fn last(consensus: &Consensus) -> u64 {
             last => return last,
         }
     }
-    panic!("consensus has not begun after ten seconds");
+    panic!("Raft did not start within 10 s");
 }
 
 /// Cuts the power when the truncation before a snapshot is queued but not yet written.
 #[tokio::test]
-async fn a_snapshot_waits_until_the_truncation_before_it_is_durable() {
+async fn install_waits_for_the_preceding_truncation() {
     let disk = FakeDisk::default();
-    let home = tempfile::tempdir().unwrap();
-    let state = home.path().join("state");
-    let snapshot = leaders_snapshot(&home.path().join("leader"));
+    let dir = tempfile::tempdir().unwrap();
+    let state = dir.path().join("state");
+    let snapshot = leaders_snapshot(&dir.path().join("leader"));
     let mut log = Log::new(followed_log(&disk, Workers::Hand), SoleVoter::new(MEMBER));
+
     {
         let view = view(&state);
         let mut machine = machine(&view, &log);
         log.truncate_after(Some(codec::log_id(id(1, 50)))).await.unwrap();
         let mut installing = Box::pin(machine.install_snapshot(&snapshot.meta, snapshot.snapshot));
-        assert!(installing.as_mut().now_or_never().is_none(), "the log has not written anything yet");
+        assert!(installing.as_mut().now_or_never().is_none(), "the truncation is not written yet");
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!(installing.as_mut().now_or_never().is_none(), "and still has not");
-        assert_eq!(view.store().applied(), None, "so the snapshot is not in place");
+        assert!(installing.as_mut().now_or_never().is_none(), "the truncation is still not written");
+        assert_eq!(view.store().applied(), None, "the snapshot must not be installed yet");
     }
+
     let crashed = disk.fork();
     crashed.cut_power(Loss::Everything);
+
     let consensus = start(&crashed, &state).await;
     assert_eq!(last(&consensus).await, 150);
     consensus.stop().await;
@@ -145,15 +151,17 @@ async fn a_snapshot_waits_until_the_truncation_before_it_is_durable() {
 
 /// Earlier versions left such a log, because they did not wait for the truncation.
 #[tokio::test]
-async fn a_log_that_contradicts_the_installed_snapshot_is_cut_off() {
+async fn log_conflicting_with_installed_snapshot_is_truncated() {
     let disk = FakeDisk::default();
-    let home = tempfile::tempdir().unwrap();
-    let state = home.path().join("state");
-    let snapshot = leaders_snapshot(&home.path().join("leader"));
+    let dir = tempfile::tempdir().unwrap();
+    let state = dir.path().join("state");
+    let snapshot = leaders_snapshot(&dir.path().join("leader"));
     let log = Log::new(followed_log(&disk, Workers::Caller), SoleVoter::new(MEMBER));
     machine(&view(&state), &log).install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+
     drop(log);
     disk.cut_power(Loss::Everything);
+
     let consensus = start(&disk, &state).await;
     assert_eq!((last(&consensus).await, *consensus.applied().borrow()), (100, 100));
     assert_eq!(consensus.voters(), [MEMBER, 2]);

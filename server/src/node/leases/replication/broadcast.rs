@@ -22,12 +22,12 @@ use tonic::Status;
 use super::super::SharedLessor;
 use super::{LEASES_AT_ONCE, to_wire};
 use crate::bulk;
-use crate::node::forwarding::leader_stream::{LeaderStream, questions};
+use crate::node::forwarding::leader_stream::{LeaderStream, request_channel};
 use crate::node::forwarding::renewals::{RenewalBatch, Renewals};
 use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, LeaderTerm, Unavailable};
 
-/// Delay before the next request to a voter that failed to answer.
+/// Delay before the next request to a voter that failed to respond.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Number of checks per election timeout for voters with incomplete records and for a round that
 /// takes too long.
@@ -44,37 +44,45 @@ pub struct RenewalBroadcast {
 }
 
 impl RenewalBroadcast {
-    pub fn new(counting: Arc<SharedLessor>, consensus: Consensus, peers: Peers) -> RenewalBroadcast {
-        RenewalBroadcast { counting, consensus, peers, batch: Arc::default(), come: Arc::default() }
+    pub fn new(shared_lessor: Arc<SharedLessor>, consensus: Consensus, peers: Peers) -> RenewalBroadcast {
+        RenewalBroadcast {
+            counting: shared_lessor,
+            consensus,
+            peers,
+            batch: Arc::default(),
+            come: Arc::default(),
+        }
     }
 
     /// Waits until a majority of the voters has recorded, after this call, that these leases may
     /// last their TTL from then. Fails if this member does not lead, or is no longer sure to.
     pub async fn tell(&self, ids: &[LeaseId]) -> Result<(), Unavailable> {
-        let own = self.record_locally(ids.iter().copied())?;
-        if self.consensus.voters() == [own.member] {
+        let leader = self.record_locally(ids.iter().copied())?;
+        if self.consensus.voters() == [leader.member] {
             return Ok(());
         }
-        let told = self.batch.lock().add(ids);
+
+        let receiver = self.batch.lock().add(ids);
         self.come.notify_one();
-        told.await.unwrap_or(Err(Unavailable::Stopped))
+        receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     /// Records renewals on this member, which is a voter too. Returns the leadership for which it
-    /// counts.
+    /// tracks deadlines.
     fn record_locally(&self, ids: impl IntoIterator<Item = LeaseId>) -> Result<LeaderTerm, Unavailable> {
         let mut lessor = self.counting.lessor.lock();
         let term = lessor.term().ok_or(Unavailable::LeaderChanged)?;
-        let own = LeaderTerm { term, member: self.peers.own().0 };
-        if self.consensus.vote() != own {
+        let leader = LeaderTerm { term, member: self.peers.own().0 };
+        if self.consensus.vote() != leader {
             return Err(Unavailable::LeaderChanged);
         }
+
         lessor.renewal_announced(ids, self.counting.now());
-        Ok(own)
+        Ok(leader)
     }
 
     /// Keeps this member's records as a voter complete while it leads. They are separate from its
-    /// count as the leader.
+    /// deadlines as the leader.
     pub async fn sync_own_records(&self) {
         loop {
             tokio::time::sleep(self.peers.answer_timeout() / LOOKS).await;
@@ -89,15 +97,15 @@ impl RenewalBroadcast {
         }
     }
 
-    /// Copies the next times from the count to the records. Returns where to continue.
+    /// Copies the next batch of the leader's deadlines to the records. Returns where to continue.
     fn sync_own_part(&self, leader: LeaderTerm, resets: u64, after: Option<LeaseId>) -> Option<LeaseId> {
         let applied = *self.consensus.applied().borrow();
         let mut lessor = self.counting.lessor.lock();
         let status = lessor.record_status();
 
         // A later leader may already have sent this member newer times.
-        let leads = lessor.term() == Some(leader.term) && self.consensus.vote() == leader;
-        if !leads || status.complete || status.resets != resets {
+        let is_leader = lessor.term() == Some(leader.term) && self.consensus.vote() == leader;
+        if !is_leader || status.complete || status.resets != resets {
             return None;
         }
 
@@ -109,10 +117,10 @@ impl RenewalBroadcast {
 
     /// Runs the task that sends to the voters.
     pub async fn run(self) {
-        let mut looks = tokio::time::interval(self.peers.answer_timeout() / LOOKS);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let come = self.come.clone();
-        let mut voice = Broadcaster {
+        let mut ticks = tokio::time::interval(self.peers.answer_timeout() / LOOKS);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let submitted = self.come.clone();
+        let mut broadcaster = Broadcaster {
             broadcast: self,
             leader: LeaderTerm::default(),
             voters: Vec::new(),
@@ -122,14 +130,15 @@ impl RenewalBroadcast {
             round: None,
             rounds: 0,
         };
+
         loop {
             tokio::select! {
                 biased;
-                Some((voter, round, heard)) = voice.answers.next() => voice.listen(voter, round, heard),
-                () = come.notified() => {}
-                _ = looks.tick() => voice.look(),
+                Some((voter, round, result)) = broadcaster.answers.next() => broadcaster.listen(voter, round, result),
+                () = submitted.notified() => {}
+                _ = ticks.tick() => broadcaster.look(),
             }
-            voice.begin();
+            broadcaster.begin();
         }
     }
 }
@@ -172,6 +181,7 @@ impl Broadcaster {
             if waiting.is_empty() {
                 return;
             }
+
             let ids = || waiting.iter().flat_map(|renewals| renewals.ids.iter().copied());
             let leader = match self.broadcast.record_locally(ids()) {
                 Ok(leader) => leader,
@@ -180,13 +190,16 @@ impl Broadcaster {
                     continue;
                 }
             };
+
             let renewed: Vec<i64> = ids().map(|id| id.0).collect();
             self.rounds += 1;
             self.update_voters(leader);
-            let noted = usize::from(self.voters.contains(&leader.member));
-            let patience_ms = self.broadcast.peers.answer_timeout().as_millis() as u64;
-            let until = self.broadcast.counting.now().plus(patience_ms);
-            self.round = Some(Round { waiting, renewed, told: BTreeSet::new(), noted, until });
+            let acks = usize::from(self.voters.contains(&leader.member));
+            let timeout_ms = self.broadcast.peers.answer_timeout().as_millis() as u64;
+            let deadline = self.broadcast.counting.now().plus(timeout_ms);
+            self.round =
+                Some(Round { waiting, renewed, told: BTreeSet::new(), noted: acks, until: deadline });
+
             self.send_round();
             self.complete_if_recorded();
         }
@@ -199,7 +212,8 @@ impl Broadcaster {
         if let Some(round) = self.round.take_if(|round| round.until <= now) {
             settle(round.waiting, Err(Unavailable::TimedOut));
         }
-        // Without a count there are no times to send.
+
+        // Only a leader has deadlines to send.
         let Ok(leader) = self.broadcast.record_locally([]) else { return };
         if self.round.is_none() && self.broadcast.counting.lessor.lock().has_report() {
             self.update_voters(leader);
@@ -210,6 +224,7 @@ impl Broadcaster {
     fn update_voters(&mut self, leader: LeaderTerm) {
         self.leader = leader;
         self.voters = self.broadcast.consensus.voters();
+
         let voters = &self.voters;
         self.idle.retain(|member, voter| voters.contains(member) && voter.leader == leader);
         for member in voters.iter().filter(|member| **member != leader.member) {
@@ -246,45 +261,49 @@ impl Broadcaster {
 
     fn send_to(&mut self, mut voter: Voter, renewed: Vec<i64>, round: Option<u64>) {
         let sync = voter.next_sync(&self.broadcast);
-        let said = WitnessRequest { term: voter.leader.term, renewed, sync };
+        let request = WitnessRequest { term: voter.leader.term, renewed, sync };
         self.spoken_to.insert(voter.member);
+
         let peers = self.broadcast.peers.clone();
         self.answers.push(Box::pin(async move {
-            let heard = voter.ask(&peers, said).await;
-            if heard.is_err() {
+            let result = voter.ask(&peers, request).await;
+            if result.is_err() {
                 tokio::time::sleep(PAUSE).await;
             }
-            (voter, round, heard)
+            (voter, round, result)
         }));
     }
 
-    fn listen(&mut self, mut voter: Voter, round: Option<u64>, heard: Heard) {
+    fn listen(&mut self, mut voter: Voter, round: Option<u64>, result: Heard) {
         let member = voter.member;
         self.spoken_to.remove(&member);
-        let of_this_round = round == Some(self.rounds);
-        match heard {
-            Ok(answer) => {
-                voter.record_answer(&answer, *self.broadcast.consensus.applied().borrow());
-                if of_this_round && let Some(round) = &mut self.round {
+
+        let is_current_round = round == Some(self.rounds);
+        match result {
+            Ok(response) => {
+                voter.record_answer(&response, *self.broadcast.consensus.applied().borrow());
+                if is_current_round && let Some(round) = &mut self.round {
                     round.noted += 1;
                 }
                 self.complete_if_recorded();
             }
             Err(status) => {
-                tracing::debug!(member = %MemberId(member), %status, "a voter was not told of renewals");
+                tracing::debug!(member = %MemberId(member), %status, "cannot replicate lease renewals to a voter");
                 voter = Voter::new(member, self.leader);
-                if of_this_round && let Some(round) = &mut self.round {
+                if is_current_round && let Some(round) = &mut self.round {
                     round.told.remove(&member);
                 }
             }
         }
+
         if voter.leader != self.leader {
             voter = Voter::new(member, self.leader);
         }
         let Some(voter) = self.tell(voter) else { return };
-        let waits = !self.broadcast.batch.lock().is_empty();
-        let goes = matches!(voter.sync, SyncProgress::Goes { .. });
-        if goes && !waits && self.broadcast.counting.lessor.lock().has_report() {
+
+        let has_queued = !self.broadcast.batch.lock().is_empty();
+        let is_syncing = matches!(voter.sync, SyncProgress::Goes { .. });
+        if is_syncing && !has_queued && self.broadcast.counting.lessor.lock().has_report() {
             self.send_to(voter, Vec::new(), None);
         } else {
             self.idle.insert(member, voter);
@@ -333,53 +352,55 @@ impl Voter {
     /// leader learns later.
     fn next_sync(
         &mut self,
-        RenewalBroadcast { counting, consensus, .. }: &RenewalBroadcast,
+        RenewalBroadcast { counting: shared_lessor, consensus, .. }: &RenewalBroadcast,
     ) -> Option<LeaseSync> {
         let SyncProgress::Goes { resets, after } = self.sync else { return None };
         let applied = *consensus.applied().borrow();
-        let leases = counting.lessor.lock().lease_sync(after, LEASES_AT_ONCE, counting.now())?;
-        let last = leases.len() < LEASES_AT_ONCE;
+        let leases = shared_lessor.lessor.lock().lease_sync(after, LEASES_AT_ONCE, shared_lessor.now())?;
+
+        let is_last = leases.len() < LEASES_AT_ONCE;
         self.sync = match leases.last() {
-            Some(last_one) if !last => SyncProgress::Goes { resets, after: Some(last_one.id) },
+            Some(lease) if !is_last => SyncProgress::Goes { resets, after: Some(lease.id) },
             _ => SyncProgress::None,
         };
-        Some(LeaseSync { resets, leases: leases.iter().map(to_wire).collect(), last, applied })
+        Some(LeaseSync { resets, leases: leases.iter().map(to_wire).collect(), last: is_last, applied })
     }
 
-    async fn ask(&mut self, peers: &Peers, said: WitnessRequest) -> Heard {
-        let asked = async {
-            let with = LeaderTerm { term: self.leader.term, member: self.member };
-            if !self.asking.is_with(with) {
-                let unknown = || Status::unavailable("its address is not known");
+    async fn ask(&mut self, peers: &Peers, message: WitnessRequest) -> Heard {
+        let exchange = async {
+            let target = LeaderTerm { term: self.leader.term, member: self.member };
+            if !self.asking.is_with(target) {
+                let unknown = || Status::unavailable("the peer's address is unknown");
                 let channel = peers.channel(self.member, Lane::Forwarding).ok_or_else(unknown)?;
-                let (questions, asked) = questions();
-                let request = peers.address(self.member, asked);
+                let (requests, receiver) = request_channel();
+                let request = peers.address(self.member, receiver);
                 let mut client = WitnessClient::new(channel);
                 // Boxed, because the compiler otherwise cannot resolve the lifetimes.
                 let call: BoxFuture<'_, _> = Box::pin(client.tell(request));
-                self.asking.begin(with, questions, call.await?.into_inner());
+                self.asking.begin(target, requests, call.await?.into_inner());
             }
-            self.asking.ask(said).await
+            self.asking.ask(message).await
         };
-        let late = |_| Err(Status::deadline_exceeded("it does not answer in time"));
-        tokio::time::timeout(peers.answer_timeout(), asked).await.unwrap_or_else(late)
+
+        let timed_out = |_| Err(Status::deadline_exceeded("the peer did not respond in time"));
+        tokio::time::timeout(peers.answer_timeout(), exchange).await.unwrap_or_else(timed_out)
     }
 
     /// Updates the progress from a response. `applied` is the log index that the leader has
     /// applied.
-    fn record_answer(&mut self, answer: &WitnessResponse, applied: u64) {
-        let of = |resets: u64| resets == answer.resets;
+    fn record_answer(&mut self, response: &WitnessResponse, applied: u64) {
         self.sync = match self.sync {
-            _ if answer.complete => SyncProgress::None,
-            going @ (SyncProgress::Waits { resets, .. } | SyncProgress::Goes { resets, .. })
-                if of(resets) =>
+            _ if response.complete => SyncProgress::None,
+            progress @ (SyncProgress::Waits { resets, .. } | SyncProgress::Goes { resets, .. })
+                if resets == response.resets =>
             {
-                going
+                progress
             }
-            _ => SyncProgress::Waits { resets: answer.resets, until: applied },
+            _ => SyncProgress::Waits { resets: response.resets, until: applied },
         };
+
         if let SyncProgress::Waits { resets, until } = self.sync
-            && answer.applied >= until
+            && response.applied >= until
         {
             self.sync = SyncProgress::Goes { resets, after: None };
         }

@@ -1,4 +1,4 @@
-//! Asks the other voters, after this member was elected, until when they know leases to last.
+//! Collects the lease deadlines that the other voters have recorded, after this member was elected.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -22,47 +22,61 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Records of one member, ordered by lease ID, as times of this member's clock.
 type VoterReport = Vec<(LeaseId, Millis)>;
 
-/// Asks all other voters and waits for one election timeout, or longer until the answers and this
+/// Asks all other voters and waits for one election timeout, or longer until the responses and this
 /// member form a majority. Then it shortens the leases' deadlines to what that majority knows.
-/// Returns early if this leadership ends. `followed` is the log index up to which this member had
-/// followed the log when it began to count.
+/// Returns early if this leadership ends. `applied_index` is the log index up to which this member
+/// had applied the log when it began to track deadlines.
 pub async fn collect_reports(
-    counting: &SharedLessor,
+    shared_lessor: &SharedLessor,
     consensus: &Consensus,
     peers: &Peers,
     term: u64,
-    followed: u64,
+    applied_index: u64,
 ) {
-    let own = peers.own().0;
+    let local_id = peers.own().0;
     let voters = consensus.voters();
-    if !voters.contains(&own) {
+    if !voters.contains(&local_id) {
         return;
     }
+
     let majority = voters.len() / 2 + 1;
-    let asked = voters.iter().filter(|voter| **voter != own);
-    let mut asked: FuturesUnordered<_> =
-        asked.map(|voter| ask_until_answered(counting, peers, *voter, term, followed)).collect();
+    let others = voters.iter().filter(|voter| **voter != local_id);
+    let mut requests: FuturesUnordered<_> =
+        others.map(|voter| ask_until_answered(shared_lessor, peers, *voter, term, applied_index)).collect();
+
     let mut leadership = consensus.leadership();
-    let mut patience = pin!(tokio::time::sleep(peers.answer_timeout()));
-    let mut answers = Vec::new();
-    let mut late = false;
-    while !late || answers.len() + 1 < majority {
+    let mut timeout = pin!(tokio::time::sleep(peers.answer_timeout()));
+    let mut reports = Vec::new();
+    let mut timed_out = false;
+    while !timed_out || reports.len() + 1 < majority {
         tokio::select! {
             biased;
-            _ = leadership.wait_for(|now| !now.here || now.term != term) => return,
-            answer = asked.next() => match answer {
-                Some(known) => answers.push(known),
+            _ = leadership.wait_for(|state| !state.here || state.term != term) => return,
+            response = requests.next() => match response {
+                Some(report) => reports.push(report),
                 None => break,
             },
-            () = &mut patience, if !late => late = true,
+            () = &mut timeout, if !timed_out => timed_out = true,
         }
     }
-    tracing::debug!(term, members = answers.len() + 1, of = voters.len(), "recalled how long leases last");
-    let said = QuorumReport { others: answers, majority };
+    tracing::debug!(
+        term,
+        members = reports.len() + 1,
+        of = voters.len(),
+        "collected lease deadlines from the voters"
+    );
+
+    let quorum_report = QuorumReport { others: reports, majority };
     let mut after = None;
     loop {
-        after = counting.lessor.lock().apply_report(term, &said, after, LEASES_AT_ONCE, counting.now());
-        counting.nearer.notify_one();
+        after = shared_lessor.lessor.lock().apply_report(
+            term,
+            &quorum_report,
+            after,
+            LEASES_AT_ONCE,
+            shared_lessor.now(),
+        );
+        shared_lessor.nearer.notify_one();
         if after.is_none() {
             return;
         }
@@ -71,19 +85,22 @@ pub async fn collect_reports(
 }
 
 async fn ask_until_answered(
-    counting: &SharedLessor,
+    shared_lessor: &SharedLessor,
     peers: &Peers,
     member: u64,
     term: u64,
-    followed: u64,
+    applied_index: u64,
 ) -> VoterReport {
     loop {
-        match tokio::time::timeout(2 * peers.answer_timeout(), ask(counting, peers, member, term, followed))
-            .await
+        match tokio::time::timeout(
+            2 * peers.answer_timeout(),
+            ask(shared_lessor, peers, member, term, applied_index),
+        )
+        .await
         {
-            Ok(Ok(known)) => return known,
+            Ok(Ok(report)) => return report,
             Ok(Err(status)) => {
-                tracing::debug!(member = %MemberId(member), %status, "a member does not say yet how long leases last");
+                tracing::debug!(member = %MemberId(member), %status, "cannot fetch lease deadlines from a member; retrying");
             }
             Err(_) => {}
         }
@@ -92,25 +109,27 @@ async fn ask_until_answered(
 }
 
 async fn ask(
-    counting: &SharedLessor,
+    shared_lessor: &SharedLessor,
     peers: &Peers,
     member: u64,
     term: u64,
-    followed: u64,
+    applied_index: u64,
 ) -> Result<VoterReport, Status> {
-    let unknown = || Status::unavailable("its address is not known");
+    let unknown = || Status::unavailable("the peer's address is unknown");
     let channel = peers.channel(member, Lane::Forwarding).ok_or_else(unknown)?;
-    let request = peers.address(member, RecallRequest { term, applied: followed });
-    let mut parts = WitnessClient::new(channel).recall(request).await?.into_inner();
-    let mut known = VoterReport::new();
-    while let Some(part) = parts.message().await? {
+    let request = peers.address(member, RecallRequest { term, applied: applied_index });
+    let mut responses = WitnessClient::new(channel).recall(request).await?.into_inner();
+
+    let mut report = VoterReport::new();
+    while let Some(response) = responses.message().await? {
         // The member computed the remaining time before it sent the response, so the delay can only
         // make the deadline later, never earlier.
-        let now = counting.now();
-        known.extend(part.leases.iter().map(from_wire).map(|it| (it.id, now.plus(it.left_ms))));
+        let now = shared_lessor.now();
+        report.extend(response.leases.iter().map(from_wire).map(|lease| (lease.id, now.plus(lease.left_ms))));
     }
-    if !known.is_sorted_by(|(one, _), (next, _)| one < next) {
-        return Err(Status::invalid_argument("leases are not in the order of their ids"));
+
+    if !report.is_sorted_by(|(previous, _), (next, _)| previous < next) {
+        return Err(Status::invalid_argument("the reported leases are not sorted by ID"));
     }
-    Ok(known)
+    Ok(report)
 }

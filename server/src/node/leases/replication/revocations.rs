@@ -1,4 +1,5 @@
-//! Finds out how much of the log a member must have applied to know of all revocations of some leases.
+//! Finds out how much of the log a member must have applied to know of all revocations of some
+//! leases.
 
 use tenure_grpc::internal::witness_client::WitnessClient;
 use tenure_proto::internal::LastRevocationRequest;

@@ -36,12 +36,18 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Service {
     pub fn server(
-        counting: Arc<SharedLessor>,
+        shared_lessor: Arc<SharedLessor>,
         consensus: Consensus,
         read_index: ReadIndex,
         peers: Peers,
     ) -> WitnessServer<Service> {
-        WitnessServer::new(Service { counting, consensus, read_index, peers, streams: Arc::default() })
+        WitnessServer::new(Service {
+            counting: shared_lessor,
+            consensus,
+            read_index,
+            peers,
+            streams: Arc::default(),
+        })
     }
 
     /// Locks and returns the lessor if this member's vote is for that leadership. The vote may
@@ -53,31 +59,35 @@ impl Service {
         if vote == leader {
             return Ok(lessor);
         }
+
         let text = format!(
-            "tenure: the vote of this member is with {:x} in term {}, not with {:x} in term {}",
+            "tenure: this member voted for {:x} in term {}, not for {:x} in term {}",
             vote.member, vote.term, leader.member, leader.term
         );
         Err(Status::failed_precondition(text))
     }
 
-    fn record(&self, caller: u64, stream: u64, said: &WitnessRequest) -> Result<WitnessResponse, Status> {
-        let mut lessor = self.with(LeaderTerm { term: said.term, member: caller })?;
+    fn record(&self, caller: u64, stream: u64, message: &WitnessRequest) -> Result<WitnessResponse, Status> {
+        let mut lessor = self.with(LeaderTerm { term: message.term, member: caller })?;
         if self.streams.lock().get(&caller) != Some(&stream) {
-            return Err(Status::aborted("tenure: a later stream of the leader took over"));
+            return Err(Status::aborted("tenure: the renewal stream was replaced by a newer one"));
         }
+
         let now = self.counting.now();
-        lessor.renewal_announced(said.renewed.iter().copied().map(LeaseId), now);
-        if let Some(sync) = &said.sync {
+        lessor.renewal_announced(message.renewed.iter().copied().map(LeaseId), now);
+        if let Some(sync) = &message.sync {
             let leases: Vec<_> = sync.leases.iter().map(from_wire).collect();
             lessor.apply_sync(sync.resets, sync.applied, &leases, sync.last, now);
         }
-        let (standing, applied) = (lessor.record_status(), *self.consensus.applied().borrow());
-        Ok(WitnessResponse { resets: standing.resets, complete: standing.complete, applied })
+
+        let status = lessor.record_status();
+        let applied = *self.consensus.applied().borrow();
+        Ok(WitnessResponse { resets: status.resets, complete: status.complete, applied })
     }
 
     fn report(&self, leader: LeaderTerm, after: Option<LeaseId>) -> Result<RecallResponse, Status> {
-        let known = self.with(leader)?.report(after, LEASES_AT_ONCE, self.counting.now());
-        Ok(RecallResponse { leases: known.iter().map(to_wire).collect() })
+        let leases = self.with(leader)?.report(after, LEASES_AT_ONCE, self.counting.now());
+        Ok(RecallResponse { leases: leases.iter().map(to_wire).collect() })
     }
 }
 
@@ -94,13 +104,14 @@ impl Witness for Service {
             // The lessor is locked, so that nothing from an earlier stream is recorded after this.
             let _lessor = self.counting.lessor.lock();
             let mut streams = self.streams.lock();
-            let begun = streams.entry(caller).or_default();
-            *begun += 1;
-            *begun
+            let generation = streams.entry(caller).or_default();
+            *generation += 1;
+            *generation
         };
+
         let service = self.clone();
-        let answers = request.into_inner().map(move |said| service.record(caller, stream, &said?));
-        Ok(Response::new(Box::pin(answers)))
+        let responses = request.into_inner().map(move |message| service.record(caller, stream, &message?));
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn last_revocation(
@@ -122,24 +133,29 @@ impl Witness for Service {
         let RecallRequest { term, applied: index } = request.into_inner();
         let leader = LeaderTerm { term, member };
         drop(self.with(leader)?);
+
         let mut applied = self.consensus.applied();
-        let reached =
-            tokio::time::timeout(self.peers.answer_timeout(), applied.wait_for(|at| *at >= index)).await;
+        let reached = tokio::time::timeout(
+            self.peers.answer_timeout(),
+            applied.wait_for(|applied_index| *applied_index >= index),
+        )
+        .await;
         if !matches!(reached, Ok(Ok(_))) {
             return Err(Status::unavailable(format!(
-                "tenure: this member has not applied up to {index} yet"
+                "tenure: this member has not applied log index {index} yet"
             )));
         }
+
         let service = self.clone();
         // The state is the lease to continue after, or `None` at the end.
-        let parts = stream::unfold(Some(None), move |next| {
-            let part = next.map(|after: Option<LeaseId>| service.report(leader, after));
-            let next = match &part {
-                Some(Ok(part)) => part.leases.last().map(|last| Some(LeaseId(last.id))),
+        let responses = stream::unfold(Some(None), move |next| {
+            let response = next.map(|after: Option<LeaseId>| service.report(leader, after));
+            let next = match &response {
+                Some(Ok(response)) => response.leases.last().map(|last| Some(LeaseId(last.id))),
                 Some(Err(_)) | None => None,
             };
-            async move { part.map(|part| (part, next)) }
+            async move { response.map(|response| (response, next)) }
         });
-        Ok(Response::new(Box::pin(parts)))
+        Ok(Response::new(Box::pin(responses)))
     }
 }

@@ -1,4 +1,4 @@
-//! gRPC service that answers the leader's audit.
+//! gRPC service that computes checksums for the leader's corruption check.
 
 use std::sync::Arc;
 
@@ -33,10 +33,12 @@ impl Audit for Service {
     ) -> Result<Response<HistorySumResponse>, Status> {
         self.peers.caller(request.metadata())?;
         let window = Window::from_request(request.into_inner());
-        let _turn = self.turn.acquire().await;
+
+        let _permit = self.turn.acquire().await;
         let outcome = sum::of(&self.view, window).await;
-        let outcome =
-            outcome.map_err(|fatal| Status::internal(format!("tenure: cannot sum up history: {fatal}")))?;
+        let outcome = outcome.map_err(|fatal| {
+            Status::internal(format!("tenure: cannot compute the history checksum: {fatal}"))
+        })?;
         Ok(Response::new(outcome.response()))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Each method of the API is a future that must be able to move between threads. To prove that, the
 //! compiler visits every type that the future can reach, and it does so for each method again. For
-//! the consensus library's types that took a third of the time in which this crate compiles.
+//! openraft's types that took a third of the time in which this crate compiles.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -25,7 +25,7 @@ impl<T: 'static> Deref for Erased<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.value.downcast_ref().expect("it was created with this type")
+        self.value.downcast_ref().expect("the value was created with type T")
     }
 }
 

@@ -88,20 +88,23 @@ pub async fn of(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
     if current < window.upto || auth.is_none() && window.auth_revision != 0 {
         return Ok(Outcome::Behind(current));
     }
+
     let mut sum = Checksum::begin();
     sum.add_bytes(&auth.unwrap_or_default());
+
     // Read first: the machine must not be locked while a pin is taken.
     let internal_floor = view.machine().floors().internal;
     let _pin = match (window.internal_values, internal_floor) {
         (false, Revision(0)) => None,
         // The leader sent this request before it knew that history of internal keys is compacted.
-        // What it counts is no longer here.
+        // The records that it needs are gone.
         (false, _) => return Ok(Outcome::Compacted(window.upto.next())),
         (true, _) => match view.pin(window.upto) {
             None => return Ok(Outcome::Compacted(window.upto.next())),
             pinned => pinned,
         },
     };
+
     let selection = Selection {
         floor: window.floor,
         upto: window.upto,
@@ -114,6 +117,7 @@ pub async fn of(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
     if compacted > window.floor {
         return Ok(Outcome::Compacted(compacted));
     }
+
     let (hash, records) = walk.finish(Users::Included).await?;
     // The keys' values at the end of the window are known only while that revision is not
     // compacted.
@@ -166,32 +170,34 @@ mod tests {
         operations
     }
 
-    /// Creates a replica. `compacted` is a revision, or 0 for none; `spoil` may change the store
+    /// Creates a replica. `compacted` is a revision, or 0 for none; `corrupt` may change the store
     /// behind the machine's back.
-    fn replica(compacted: i64, swept: bool, spoil: impl Fn(&Store)) -> Replica {
+    fn replica(compacted: i64, swept: bool, corrupt: impl Fn(&Store)) -> Replica {
         let compaction = (compacted > 0)
             .then(|| Operation::Compact(CompactionRequest { revision: compacted, physical: false }));
         let replica = replica_after(compaction.into_iter().collect(), swept.then_some(compacted));
-        spoil(replica.view.store());
+        corrupt(replica.view.store());
         replica
     }
 
     /// Creates a replica that has applied all operations and these. `swept` is the compaction whose
     /// records it then removes.
-    fn replica_after(more: Vec<Operation>, swept: Option<i64>) -> Replica {
+    fn replica_after(extra_operations: Vec<Operation>, swept: Option<i64>) -> Replica {
         let dir = TempDir::new().unwrap();
         let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
         let mut machine = Machine::new(0);
-        for (index, operation) in operations().into_iter().chain(more).enumerate() {
+
+        for (index, operation) in operations().into_iter().chain(extra_operations).enumerate() {
             let command = Command { operation: Some(operation), ..Command::default() };
             let at = Position { term: 1, index: index as u64 + 1 };
             let applied = machine.apply(at, &command, &store).unwrap();
             applied.answer.unwrap();
             store.write(applied.writes, Bytes::from_static(b"applied")).unwrap();
         }
+
         if let Some(compacted) = swept {
             let (writes, rest) = machine.sweep(None, usize::MAX);
-            assert!(compacted < 20 || !writes.is_empty() && rest.is_none(), "there was something to sweep");
+            assert!(compacted < 20 || !writes.is_empty() && rest.is_none(), "the sweep must remove records");
             store.write(writes, Bytes::from_static(b"applied")).unwrap();
         }
         Replica { view: Arc::new(View::new(machine, store)), _dir: dir }
@@ -211,12 +217,12 @@ mod tests {
     fn summed(outcome: Outcome) -> HistorySum {
         match outcome {
             Outcome::Sum(sum) => sum,
-            other => panic!("no sum but {other:?}"),
+            other => panic!("expected a checksum, got {other:?}"),
         }
     }
 
     #[tokio::test]
-    async fn what_was_compacted_or_swept_where_makes_no_difference() {
+    async fn checksum_ignores_compaction_and_sweep_progress() {
         let last = replica(0, false, |_| {}).view.machine().revision().0;
         for floor in [0, 1, 2, 13, 22, 30, last] {
             let reference = replica(0, false, |_| {});
@@ -229,10 +235,10 @@ mod tests {
                         }
                         let window = (after, upto, floor);
                         let expected = summed(sum(&reference, after, upto, floor).await);
-                        let found = summed(sum(&other, after, upto, floor).await);
+                        let actual = summed(sum(&other, after, upto, floor).await);
                         assert_eq!(
-                            found, expected,
-                            "{window:?} of one compacted at {compacted}, swept: {swept}"
+                            actual, expected,
+                            "window {window:?}, compacted at {compacted}, swept: {swept}"
                         );
                     }
                 }
@@ -241,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_and_a_changed_record_are_told() {
+    async fn checksum_detects_lost_and_modified_records() {
         let at = Place { main: 30, sub: 0, tombstone: false };
         let reference = replica(0, false, |_| {});
         let lost = replica(0, false, |store| {
@@ -253,13 +259,14 @@ mod tests {
             let write = Write::Record { at, bytes: bytes.into() };
             store.write(vec![write], Bytes::from_static(b"applied")).unwrap();
         });
+
         let expected = summed(sum(&reference, 20, 40, 0).await);
         for other in [lost, changed] {
             assert_ne!(summed(sum(&other, 20, 40, 0).await), expected);
             assert_eq!(
                 summed(sum(&other, 30, 40, 0).await),
                 summed(sum(&reference, 30, 40, 0).await),
-                "outside of it"
+                "the corrupt record is outside this window"
             );
         }
     }
@@ -277,17 +284,18 @@ mod tests {
         let last = ann.view.machine().revision();
         let window =
             Window { after: last, upto: last, floor: last, internal_values: false, auth_revision: 2 };
-        let of = async |replica: &Replica, auth_revision| {
+        let checksum = async |replica: &Replica, auth_revision| {
             of(&replica.view, Window { auth_revision, ..window }).await.unwrap()
         };
-        assert_eq!(of(&ann, 2).await, of(&with_user("ann"), 2).await);
-        assert_ne!(of(&ann, 2).await, of(&bob, 2).await);
-        assert_eq!(of(&ann, 0).await, of(&bob, 0).await);
-        assert_eq!(of(&ann, 3).await, Outcome::Behind(last));
+
+        assert_eq!(checksum(&ann, 2).await, checksum(&with_user("ann"), 2).await);
+        assert_ne!(checksum(&ann, 2).await, checksum(&bob, 2).await);
+        assert_eq!(checksum(&ann, 0).await, checksum(&bob, 0).await);
+        assert_eq!(checksum(&ann, 3).await, Outcome::Behind(last));
     }
 
     #[tokio::test]
-    async fn a_window_that_cannot_be_summed_up_is_said_to_be_that() {
+    async fn unavailable_window_reports_compacted_or_behind() {
         let compacted = replica(20, true, |_| {});
         assert_eq!(sum(&compacted, 0, 30, 10).await, Outcome::Compacted(Revision(20)));
         assert_eq!(sum(&compacted, 0, 10, 30).await, Outcome::Compacted(Revision(20)));
