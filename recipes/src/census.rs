@@ -104,7 +104,8 @@ pub struct CensusBuilder {
     root: Root,
     so_far: Census,
     /// The lock whose queue is being counted, and its length so far.
-    queue: (String, u64),
+    lock: String,
+    queue_length: u64,
     /// The current service and its live instances. `alive` keys come before the records.
     service: String,
     alive: BTreeSet<String>,
@@ -112,28 +113,33 @@ pub struct CensusBuilder {
 
 impl CensusBuilder {
     pub fn new(root: Root) -> CensusBuilder {
-        let queue = (String::new(), 0);
-        let service = String::new();
-        let alive = BTreeSet::new();
-        CensusBuilder { root, so_far: Census::default(), queue, service, alive }
+        CensusBuilder {
+            root,
+            so_far: Census::default(),
+            lock: String::new(),
+            queue_length: 0,
+            service: String::new(),
+            alive: BTreeSet::new(),
+        }
     }
 
     /// Counts the next key. `value` is called only where the value matters; a missing value counts
     /// as empty.
     pub fn take(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
         let Some(segments) = self.root.segments(key) else { return };
-        let words: Vec<&str> = segments.iter().map(String::as_str).collect();
-        let so_far = &mut self.so_far;
-        match words[..] {
-            ["session", _] => so_far.sessions += 1,
-            ["lock", _, "state"] => so_far.locks.known += 1,
-            ["lock", _, "holder" | "upgraded", ..] => so_far.locks.holders += 1,
+        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+
+        let census = &mut self.so_far;
+        match segments[..] {
+            ["session", _] => census.sessions += 1,
+            ["lock", _, "state"] => census.locks.known += 1,
+            ["lock", _, "holder" | "upgraded", ..] => census.locks.holders += 1,
             ["lock", name, "queue", ..] => self.waiter(name),
-            ["election", _, "term", "now"] => so_far.elections.known += 1,
-            ["election", _, "term", "leader", _] => so_far.elections.led += 1,
-            ["election", _, "candidate", ..] => so_far.elections.candidates += 1,
-            ["services", _] => so_far.registry.services += 1,
-            ["registry", _, "protection"] => so_far.registry.protected += 1,
+            ["election", _, "term", "now"] => census.elections.known += 1,
+            ["election", _, "term", "leader", _] => census.elections.led += 1,
+            ["election", _, "candidate", ..] => census.elections.candidates += 1,
+            ["services", _] => census.registry.services += 1,
+            ["registry", _, "protection"] => census.registry.protected += 1,
             ["registry", service, "alive", id] => {
                 self.enter(service);
                 self.alive.insert(id.to_owned());
@@ -154,13 +160,15 @@ impl CensusBuilder {
 
     fn waiter(&mut self, name: &str) {
         let locks = &mut self.so_far.locks;
-        if self.queue.0 != name {
-            self.queue = (name.to_owned(), 0);
+        if self.lock != name {
+            self.lock = name.to_owned();
+            self.queue_length = 0;
             locks.contended += 1;
         }
-        self.queue.1 += 1;
+
+        self.queue_length += 1;
         locks.waiters += 1;
-        locks.longest_queue = locks.longest_queue.max(self.queue.1);
+        locks.longest_queue = locks.longest_queue.max(self.queue_length);
     }
 
     fn enter(&mut self, service: &str) {
@@ -202,11 +210,12 @@ impl KeyEvent {
 
     /// Classifies the creation or deletion of a key; changes of a value are not events. Called for
     /// every change, so it must be fast.
-    pub fn classify(root: &Root, key: &[u8], came: bool) -> Option<KeyEvent> {
-        let mut words = key.strip_prefix(root.as_bytes())?.split(|byte| *byte == b'/');
-        let kind = words.next()?;
-        let _name = words.next()?;
-        let deeds = match (kind, words.next(), words.next()) {
+    pub fn classify(root: &Root, key: &[u8], created: bool) -> Option<KeyEvent> {
+        let mut segments = key.strip_prefix(root.as_bytes())?.split(|byte| *byte == b'/');
+        let kind = segments.next()?;
+        let _name = segments.next()?;
+
+        let (on_create, on_delete) = match (kind, segments.next(), segments.next()) {
             (b"session", None, None) => (KeyEvent::SessionOpened, Some(KeyEvent::SessionEnded)),
             (b"lock", Some(b"holder" | b"upgraded"), Some(_)) => {
                 (KeyEvent::LockGranted, Some(KeyEvent::LockEnded))
@@ -221,7 +230,8 @@ impl KeyEvent {
             (b"registry", Some(b"loss"), Some(_)) => (KeyEvent::InstanceLost, None),
             _ => return None,
         };
-        if came { Some(deeds.0) } else { deeds.1 }
+
+        if created { Some(on_create) } else { on_delete }
     }
 }
 
@@ -235,15 +245,16 @@ mod tests {
     fn taken(keys: &[(Vec<u8>, Bytes)]) -> Census {
         let mut keys = keys.to_vec();
         keys.sort();
-        let mut taking = CensusBuilder::new(Root::server());
+
+        let mut builder = CensusBuilder::new(Root::server());
         for (key, value) in keys {
-            taking.take(&key, || Some(value));
+            builder.take(&key, || Some(value));
         }
-        taking.finish()
+        builder.finish()
     }
 
     #[test]
-    fn queues_are_told_apart() {
+    fn waiters_are_counted_per_lock() {
         let root = Root::server();
         let owner = |session| Owner { session, id: "x".into() };
         let mut keys = Vec::new();
@@ -251,24 +262,28 @@ mod tests {
             let lock = Keys::new(&root, name);
             keys.push((lock.state(), Bytes::new()));
             keys.push((lock.holder(&owner(1), false), Bytes::new()));
-            keys.extend((0..waiters).map(|at| (lock.queued(&hexadecimal(at), &owner(at + 2)), Bytes::new())));
+            keys.extend(
+                (0..waiters).map(|index| (lock.queued(&hexadecimal(index), &owner(index + 2)), Bytes::new())),
+            );
         }
+
         let locks = Locks { known: 3, holders: 3, waiters: 7, contended: 2, longest_queue: 5 };
         assert_eq!(taken(&keys).locks, locks);
     }
 
     #[test]
-    fn an_instance_without_a_sign_of_life_is_stale() {
+    fn instance_without_alive_key_is_stale() {
         let root = Root::server();
         let passing = InstanceRecord { health: Health::Passing as i32, ..Default::default() };
         let lost = InstanceRecord { lost: true, ..passing.clone() };
-        let away = InstanceRecord { maintenance: true, ..passing.clone() };
+        let in_maintenance = InstanceRecord { maintenance: true, ..passing.clone() };
+
         let mut keys = vec![(root.key(&["services", "web"]), Bytes::new())];
         for (id, record, alive) in [
             ("1", &passing, true),
             ("2", &passing, false),
             ("3", &lost, false),
-            ("4", &away, true),
+            ("4", &in_maintenance, true),
             ("5", &passing, true),
         ] {
             keys.push((root.key(&["registry", "web", "instance", id]), record.encode_to_vec().into()));
@@ -278,6 +293,7 @@ mod tests {
         }
         // An `alive` key of another service must not count.
         keys.push((root.key(&["registry", "a", "alive", "2"]), Bytes::new()));
+
         let registry = taken(&keys).registry;
         let count = |state: State| registry.instances[state as usize];
         assert_eq!((registry.services, count(State::Passing), count(State::Stale)), (1, 2, 1));
@@ -285,23 +301,25 @@ mod tests {
     }
 
     #[test]
-    fn a_key_tells_what_happened() {
+    fn key_changes_are_classified_as_events() {
         let root = Root::server();
-        let told = |segments: &[&str], came| KeyEvent::classify(&root, &root.key(segments), came);
+        let classify = |segments: &[&str], created| KeyEvent::classify(&root, &root.key(segments), created);
         let lock = Keys::new(&root, "a/b");
         let owner = Owner { session: 1, id: "x".into() };
+
         assert_eq!(KeyEvent::classify(&root, &lock.holder(&owner, false), true), Some(KeyEvent::LockGranted));
         assert_eq!(KeyEvent::classify(&root, &lock.queued("1", &owner), true), Some(KeyEvent::LockQueued));
         assert_eq!(KeyEvent::classify(&root, &lock.state(), true), None);
-        assert_eq!(told(&["election", "a", "term", "leader", "7"], false), Some(KeyEvent::LeaderEnded));
-        assert_eq!(told(&["registry", "web", "loss", "1"], true), Some(KeyEvent::InstanceLost));
-        assert_eq!(told(&["registry", "web", "loss", "1"], false), None);
+        assert_eq!(classify(&["election", "a", "term", "leader", "7"], false), Some(KeyEvent::LeaderEnded));
+        assert_eq!(classify(&["registry", "web", "loss", "1"], true), Some(KeyEvent::InstanceLost));
+        assert_eq!(classify(&["registry", "web", "loss", "1"], false), None);
         assert_eq!(KeyEvent::classify(&root, b"/elsewhere/lock", true), None);
-        for (place, state) in State::ALL.into_iter().enumerate() {
-            assert_eq!(state as usize, place);
+
+        for (index, state) in State::ALL.into_iter().enumerate() {
+            assert_eq!(state as usize, index);
         }
-        for (place, deed) in KeyEvent::ALL.into_iter().enumerate() {
-            assert_eq!(deed as usize, place);
+        for (index, event) in KeyEvent::ALL.into_iter().enumerate() {
+            assert_eq!(event as usize, index);
         }
     }
 }

@@ -33,17 +33,18 @@ pub fn optional_id(kind: &str, id: &str) -> Result<(), Refusal> {
 
 /// Checks free text given by a person.
 pub fn note(note: &str) -> Result<(), Refusal> {
-    bounded(Reason::Invalid, "a reason", note, 0, NOTE_BYTES_MAX)
+    bounded(Reason::Invalid, "the reason", note, 0, NOTE_BYTES_MAX)
 }
 
 pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     if labels.len() > LABELS_MAX {
-        let text = format!("{} labels are too many: {LABELS_MAX} at the most", labels.len());
+        let text = format!("at most {LABELS_MAX} labels are allowed, got {}", labels.len());
         return Err(Refusal::new(Reason::LabelsInvalid, text));
     }
+
     for (name, value) in labels {
-        bounded(Reason::LabelsInvalid, "the name of a label", name, 1, LABEL_BYTES_MAX)?;
-        bounded(Reason::LabelsInvalid, "the value of a label", value, 0, LABEL_BYTES_MAX)?;
+        bounded(Reason::LabelsInvalid, "a label name", name, 1, LABEL_BYTES_MAX)?;
+        bounded(Reason::LabelsInvalid, "a label value", value, 0, LABEL_BYTES_MAX)?;
     }
     Ok(())
 }
@@ -53,7 +54,7 @@ pub fn ttl_s(ttl_s: i64) -> Result<(), Refusal> {
     if (1..=TTL_S_MAX).contains(&ttl_s) {
         return Ok(());
     }
-    let text = format!("a TTL of {ttl_s} s cannot be had: choose 1 to {TTL_S_MAX}");
+    let text = format!("TTL must be between 1 and {TTL_S_MAX} seconds, got {ttl_s}");
     Err(Refusal::new(Reason::TtlOutOfRange, text))
 }
 
@@ -62,12 +63,12 @@ pub fn session(session: i64) -> Result<(), Refusal> {
     if session != 0 {
         return Ok(());
     }
-    Err(Refusal::new(Reason::Invalid, "the call names no session; open one, and send its id"))
+    Err(Refusal::new(Reason::Invalid, "a session id is required; open a session first"))
 }
 
-fn bounded(reason: Reason, what: &str, text: &str, min: usize, max: usize) -> Result<(), Refusal> {
+fn bounded(reason: Reason, field: &str, text: &str, min: usize, max: usize) -> Result<(), Refusal> {
     if (min..=max).contains(&text.len()) {
         return Ok(());
     }
-    Err(Refusal::new(reason, format!("{what} has {min} to {max} bytes, not {}", text.len())))
+    Err(Refusal::new(reason, format!("{field} must be {min} to {max} bytes long, got {}", text.len())))
 }

@@ -2,8 +2,8 @@
 //! has an epoch (1, 2, 3, ... never reused), a token (the revision that created its holder key),
 //! and one recorded start and end.
 //!
-//! - `state` holds what the keys say at one revision.
-//! - `rules` decides what is due, or how to answer a request. The result is a `Transition`.
+//! - `state` holds the decoded keys at one revision.
+//! - `rules` decides what is due, or how to respond to a request. The result is a `Transition`.
 //! - `transition` turns it into one transaction that compares everything the decision was based on.
 //!   If it fails, the call reads again.
 //!
@@ -27,9 +27,10 @@ mod transfer;
 mod transition;
 mod wellformed;
 
-use tenure_proto::etcdserverpb::ResponseHeader;
+use tenure_proto::etcdserverpb::{ResponseHeader, TxnRequest};
 use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
 
+use crate::attempt::Attempt;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
@@ -75,11 +76,13 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
     let ["election", name, ..] = segments.iter().map(String::as_str).collect::<Vec<_>>()[..] else {
         return Ok(());
     };
+
     let elections = Elections::new(primitives.clone(), root.clone());
     let keys = elections.keys(name);
     let Some(KeyRole::Leader(epoch)) = keys.role(key) else { return Ok(()) };
     let state = elections.read(&keys).await?;
     let Some(term) = state.leading().filter(|term| term.epoch == epoch) else { return Ok(()) };
+
     let name = name.to_owned();
     let token = term.token;
     let request = ElectionResignRequest { name, token, closing: true, ..ElectionResignRequest::default() };
@@ -94,11 +97,11 @@ pub(crate) fn handover_key(root: &Root, name: &str) -> Vec<u8> {
 /// Result of a decision.
 struct Decided<T> {
     answer: T,
-    /// Revision of the transition, or of the state behind the answer.
+    /// Revision of the transition, or of the state that the outcome is based on.
     revision: i64,
     /// A transition was made.
     done: bool,
-    /// The term that started with it.
+    /// The successor's term, if one started.
     next: Option<ElectionTerm>,
 }
 
@@ -113,6 +116,7 @@ impl<P: Primitives> Elections<P> {
 
     async fn read(&self, keys: &Keys) -> Result<State, Failure> {
         let mut state = State::of(keys, self.primitives.txn(State::read(keys)).await?)?;
+
         if let Some(leader) = state.lost().and_then(|term| term.leader.as_ref()) {
             let ended = session::ended(&self.primitives, &self.root, leader.session_id).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
@@ -125,64 +129,79 @@ impl<P: Primitives> Elections<P> {
 
     /// Completes due transitions until there are none, and returns the resulting state.
     async fn help(&self, keys: &Keys) -> Result<State, Failure> {
-        let mut tries = Tries::default();
+        let mut attempts = Tries::default();
         loop {
             let state = self.read(keys).await?;
             let Some(transition) = rules::due(&state) else { return Ok(state) };
-            let tried = self.attempt(keys, &state, &transition, &tries).await;
-            tries.count(keys, tried)?;
+
+            let result = self.attempt(keys, &state, &transition, &attempts).await;
+            attempts.count(keys, result)?;
         }
     }
 
-    /// Reads the state and applies the rule until it gives an answer or its transition succeeds.
+    /// Reads the state and applies the rule until it needs no transition or its transition
+    /// succeeds.
     async fn decide<T>(&self, keys: &Keys, rule: impl Fn(&State) -> Verdict<T>) -> Result<Decided<T>, Error> {
-        let mut tries = Tries::default();
+        let mut attempts = Tries::default();
         loop {
             let state = self.read(keys).await?;
-            let (transition, answer) = match rule(&state) {
-                Verdict::Say(answer) => {
-                    return Ok(Decided { answer, revision: state.revision, done: false, next: None });
+            let (transition, outcome) = match rule(&state) {
+                Verdict::Say(outcome) => {
+                    return Ok(Decided {
+                        answer: outcome,
+                        revision: state.revision,
+                        done: false,
+                        next: None,
+                    });
                 }
-                Verdict::Do(transition, answer) => (transition, answer),
+                Verdict::Do(transition, outcome) => (transition, outcome),
             };
-            let tried = self.attempt(keys, &state, &transition, &tries).await;
-            if let Some(revision) = tries.count(keys, tried)? {
+
+            let result = self.attempt(keys, &state, &transition, &attempts).await;
+            if let Attempt::Done(revision) = attempts.count(keys, result)? {
                 if transition.start.is_none() || state.policy.preempts {
                     // The request itself has been carried out. If this fails, any other process can
                     // complete the rest.
                     let _ = self.help(keys).await;
                 }
                 let next = transition.next_term(&state).map(|next| ElectionTerm { token: revision, ..next });
-                return Ok(Decided { answer, revision, done: true, next });
+                return Ok(Decided { answer: outcome, revision, done: true, next });
             }
         }
     }
 
-    /// Attempts a transition. Returns its revision, or `None` if the state has changed.
+    /// Attempts a transition and returns its revision.
     async fn attempt(
         &self,
         keys: &Keys,
         state: &State,
         transition: &Transition,
-        tries: &Tries,
-    ) -> Result<Option<i64>, Failure> {
+        attempts: &Tries,
+    ) -> Result<Attempt<i64>, Failure> {
         let mut leases = Vec::with_capacity(transition.timers.len());
         for (timer, ttl_s) in &transition.timers {
-            let about = transition.about(state);
-            leases.push(timer::lease(&self.primitives, keys, *timer, &about, *ttl_s).await?);
+            let purpose = transition.about(state);
+            leases.push(timer::lease(&self.primitives, keys, *timer, &purpose, *ttl_s).await?);
         }
-        let in_order = tries.lost < TRIES_IN_ORDER;
-        let txn = transition.txn(keys, state, &leases, in_order);
-        let response = self.primitives.txn(txn).await?;
 
-        if response.succeeded
+        let strict_order = attempts.lost < TRIES_IN_ORDER;
+        let txn = transition.txn(keys, state, &leases, strict_order);
+        let attempt = self.commit(txn).await?;
+
+        if matches!(attempt, Attempt::Done(_))
             && transition.revocation.is_some()
             && let Some(leader) = state.last_leader()
         {
             // The transition has been made. If this fails, the server's reconciler starts the timer.
             let _ = revocation::start_timers(&self.primitives, &self.root, leader.session_id).await;
         }
-        Ok(response.succeeded.then(|| asked::revision(&response)))
+        Ok(attempt)
+    }
+
+    /// Runs a transaction, and returns its revision if its conditions held.
+    async fn commit(&self, txn: TxnRequest) -> Result<Attempt<i64>, Failure> {
+        let response = self.primitives.txn(txn).await?;
+        Ok(if response.succeeded { Attempt::Done(asked::revision(&response)) } else { Attempt::Retry })
     }
 }
 
@@ -194,20 +213,21 @@ struct Tries {
 }
 
 impl Tries {
-    /// Returns the result of a successful attempt, or `None` if the state must be read again.
-    fn count(&mut self, keys: &Keys, tried: Result<Option<i64>, Failure>) -> Result<Option<i64>, Failure> {
-        match tried {
-            Ok(Some(revision)) => return Ok(Some(revision)),
+    /// Counts an attempt that failed. Returns an error if it cannot be retried.
+    fn count(&mut self, keys: &Keys, result: Result<Attempt<i64>, Failure>) -> Result<Attempt<i64>, Failure> {
+        match result {
+            Ok(Attempt::Done(revision)) => return Ok(Attempt::Done(revision)),
             // A lease expired between its grant and the transaction.
-            Ok(None) | Err(Failure::LeaseUnknown) => self.lost += 1,
+            Ok(Attempt::Retry) | Err(Failure::LeaseUnknown) => self.lost += 1,
             // The next read shows whether the transaction was committed.
             Err(Failure::Unknown(_)) if self.unknown < UNKNOWN_MAX => self.unknown += 1,
             Err(failure) => return Err(failure),
         }
+
         if self.lost < TRIES_MAX {
-            return Ok(None);
+            return Ok(Attempt::Retry);
         }
-        let text = format!("election {:?} changes faster than it can be read; ask again", keys.name());
+        let text = format!("too many concurrent changes to election {:?}; retry", keys.name());
         Err(Failure::contended(text))
     }
 }

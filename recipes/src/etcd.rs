@@ -4,7 +4,7 @@
 //! [`crate::Root`], as clients choose their names.
 //!
 //! Two differences from etcd's server are compatible with the protocol: a waiter whose key
-//! disappears is told at once, and never that it holds the lock; observers miss no leader.
+//! disappears is notified at once, and never that it holds the lock; observers miss no leader.
 
 pub mod election;
 pub mod line;

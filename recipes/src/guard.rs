@@ -20,10 +20,10 @@ pub const TEXT_BYTES_MAX: usize = 8 << 10;
 
 /// Error for a guard string that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{part}` is no guard: {why}; send the text that came with the grant as it is")]
+#[error("invalid guard `{part}`: {reason}; pass the grant's guard text unchanged")]
 pub struct Malformed {
     part: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
 /// Returns the guard of the grant that created `key` at revision `token`.
@@ -44,6 +44,7 @@ pub fn compare(key: &[u8], token: i64) -> Compare {
 
 pub fn text(key: &[u8], token: i64) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+
     let mut text = String::with_capacity(key.len() + 20);
     for byte in key {
         if stands_for_itself(*byte) {
@@ -54,6 +55,7 @@ pub fn text(key: &[u8], token: i64) -> String {
             text.push(char::from(DIGITS[usize::from(byte & 0xf)]));
         }
     }
+
     text.push('=');
     text.push_str(&token.to_string());
     text
@@ -64,9 +66,10 @@ pub fn parse(text: &str) -> Result<Vec<Compare>, Malformed> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(malformed("", "the text is longer than 8 KiB"));
     }
+
     let guards = text.split(',').map(|part| parse_one(part.trim())).collect::<Result<Vec<_>, _>>()?;
     if guards.len() > GUARDS_MAX {
-        return Err(malformed("", "there are more than 64 in one request"));
+        return Err(malformed("", "a request can have at most 64 guards"));
     }
     Ok(guards)
 }
@@ -82,20 +85,22 @@ pub async fn hold<P: Primitives>(primitives: &P, guards: Vec<Compare>) -> Result
             ..RangeRequest::default()
         })),
     });
+
     let success: Vec<RequestOp> = read.into_iter().collect();
     let txn = TxnRequest { compare: guards, failure: success.clone(), success };
     Ok(primitives.txn(txn).await?.succeeded)
 }
 
 fn parse_one(part: &str) -> Result<Compare, Malformed> {
-    let (name, token) = part.rsplit_once('=').ok_or_else(|| malformed(part, "it lacks `=` and the token"))?;
-    let token: i64 = token.parse().map_err(|_| malformed(part, "what follows `=` is no token"))?;
+    let (name, token) = part.rsplit_once('=').ok_or_else(|| malformed(part, "expected KEY=TOKEN"))?;
+    let token: i64 = token.parse().map_err(|_| malformed(part, "the token is not an integer"))?;
     if token <= 0 {
-        return Err(malformed(part, "tokens are greater than zero"));
+        return Err(malformed(part, "the token must be positive"));
     }
-    let key = unescape(name).ok_or_else(|| malformed(part, "its key is not escaped as it should be"))?;
+
+    let key = unescape(name).ok_or_else(|| malformed(part, "the key is not correctly percent-encoded"))?;
     if key.is_empty() {
-        return Err(malformed(part, "it names no key"));
+        return Err(malformed(part, "the key is empty"));
     }
     Ok(compare(&key, token))
 }
@@ -123,10 +128,10 @@ fn stands_for_itself(byte: u8) -> bool {
 }
 
 /// Shortens the quoted text, which comes from a client.
-fn malformed(part: &str, why: &'static str) -> Malformed {
-    const SHOWN: usize = 64;
-    let part = part.chars().take(SHOWN).flat_map(char::escape_default).collect();
-    Malformed { part, why }
+fn malformed(part: &str, reason: &'static str) -> Malformed {
+    const QUOTED_CHARS_MAX: usize = 64;
+    let part = part.chars().take(QUOTED_CHARS_MAX).flat_map(char::escape_default).collect();
+    Malformed { part, reason }
 }
 
 #[cfg(test)]
@@ -136,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_key_survives_as_text() {
+    fn any_key_round_trips_through_text() {
         let every_byte: Vec<u8> = (0..=255).collect();
         for key in [&b"/_tenure/lock/jobs%2Fnightly/h"[..], b"a=b,c%2", "ä ".as_bytes(), &every_byte] {
             let guard = of(key, 812);
@@ -144,26 +149,29 @@ mod tests {
             assert_eq!(parse(&guard.text).unwrap(), [compare(key, 812)], "{}", guard.text);
             assert_eq!(guard.compare, Some(compare(key, 812)));
         }
+
         assert_eq!(text(b"/_tenure/lock/a b", 7), "/_tenure/lock/a%20b=7");
     }
 
     #[test]
-    fn several_are_joined_by_commas() {
+    fn parse_accepts_comma_separated_guards() {
         let joined = format!("{}, {}", text(b"a", 1), text(b"b,=", i64::MAX));
         assert_eq!(parse(&joined).unwrap(), [compare(b"a", 1), compare(b"b,=", i64::MAX)]);
     }
 
     #[test]
-    fn what_is_no_guard_is_refused() {
+    fn parse_rejects_malformed_guards() {
         let many = vec!["a=1"; GUARDS_MAX + 1].join(",");
         let long = "a".repeat(TEXT_BYTES_MAX);
-        for nonsense in [
+
+        for input in [
             "", "a", "=1", "a=", "a=x", "a=0", "a=-4", "a=1,", "a%2=1", "a%zz=1", "a b=1", "ä=1", &many,
             &long,
         ] {
-            assert!(parse(nonsense).is_err(), "{nonsense:?}");
+            assert!(parse(input).is_err(), "{input:?}");
         }
-        let said = parse("a\n=x").unwrap_err().to_string();
-        assert!(!said.contains('\n'), "{said}");
+
+        let message = parse("a\n=x").unwrap_err().to_string();
+        assert!(!message.contains('\n'), "{message}");
     }
 }

@@ -25,8 +25,9 @@ impl Root {
         let length: usize = segments.iter().map(|segment| segment.len() + 1).sum();
         let mut key = Vec::with_capacity(self.0.len() + length);
         key.extend_from_slice(&self.0);
-        for (number, segment) in segments.iter().enumerate() {
-            if number > 0 {
+
+        for (index, segment) in segments.iter().enumerate() {
+            if index > 0 {
                 key.push(b'/');
             }
             escape(segment, &mut key);
@@ -91,12 +92,13 @@ const SPECIAL: [bool; 256] = {
 /// into other keys.
 pub(crate) fn escape(segment: &str, key: &mut Vec<u8>) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+
     let mut rest = segment.as_bytes();
-    while let Some(at) = rest.iter().position(|byte| SPECIAL[usize::from(*byte)]) {
-        let byte = rest[at];
-        key.extend_from_slice(&rest[..at]);
+    while let Some(index) = rest.iter().position(|byte| SPECIAL[usize::from(*byte)]) {
+        let byte = rest[index];
+        key.extend_from_slice(&rest[..index]);
         key.extend([b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 0xf)]]);
-        rest = &rest[at + 1..];
+        rest = &rest[index + 1..];
     }
     key.extend_from_slice(rest);
 }
@@ -105,7 +107,7 @@ pub(crate) fn escape(segment: &str, key: &mut Vec<u8>) {
 pub fn hexadecimal(number: i64) -> String {
     // Several times as fast as `format!`. Each lock request needs dozens of these.
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digit = |place: u32| char::from(DIGITS[(number >> (4 * place)) as usize & 0xf]);
+    let digit = |position: u32| char::from(DIGITS[(number >> (4 * position)) as usize & 0xf]);
     (0..16).rev().map(digit).collect()
 }
 
@@ -113,6 +115,7 @@ pub fn hexadecimal(number: i64) -> String {
 pub(crate) fn derived_lease(parts: &[&[u8]]) -> i64 {
     const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
+
     let hash = parts.iter().fold(BASIS, |hash, part| {
         part.iter().chain(&[0xff]).fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
     });
@@ -127,6 +130,7 @@ fn unescape(segment: &[u8]) -> Option<String> {
             name.push(*byte);
             continue;
         }
+
         let mut digit = || bytes.next().and_then(|byte| (*byte as char).to_digit(16));
         let high = digit()?;
         let low = digit()?;
@@ -142,34 +146,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_survive_and_do_not_reach_into_each_other() {
+    fn names_round_trip_and_do_not_overlap() {
         let root = Root::server();
         for name in ["jobs/nightly", "100%", "", "ä\u{0}b\n", "%2F", "a"] {
             let key = root.key(&["lock", name, "h"]);
             assert_eq!(root.segments(&key).unwrap(), ["lock", name, "h"]);
             assert_eq!(key[root.as_bytes().len()..].iter().filter(|byte| **byte == b'/').count(), 2);
         }
+
         let (from, to) = root.below(&["lock", "a"]);
         assert!(from <= root.key(&["lock", "a", "h"]) && root.key(&["lock", "a", "z"]) < to);
         assert!(!(from..to).contains(&root.key(&["lock", "a!"])));
     }
 
     #[test]
-    fn numbers_are_formatted_like_hexadecimal_ones() {
+    fn hexadecimal_matches_standard_formatting() {
         for number in [0, 1, 0x0123_4567_89ab_cdef, i64::MAX, i64::MIN, -1] {
             assert_eq!(hexadecimal(number), format!("{number:016x}"));
         }
     }
 
     #[test]
-    fn all_keys_of_a_root_are_below_it() {
+    fn root_range_handles_trailing_0xff() {
         let (from, to) = Root::at([1, 0xff]).below(&[]);
         assert_eq!((from, to), (vec![1, 0xff], vec![2]));
         assert_eq!(Root::at([0xff]).below(&[]).1, [0]);
     }
 
     #[test]
-    fn other_keys_are_no_segments() {
+    fn segments_rejects_foreign_and_malformed_keys() {
         assert_eq!(Root::server().segments(b"/other/key"), None);
         assert_eq!(Root::server().segments(b"/_tenure/lock/%4"), None);
     }

@@ -7,6 +7,7 @@
 //! Callers limit how long they wait.
 
 pub mod acquisitions;
+mod attempt;
 pub mod census;
 pub mod check;
 pub mod election;

@@ -6,7 +6,7 @@
 //! ```text
 //!   acquire ──► granted ──► release ─────────────────────► the next is granted, in the same revision
 //!        └────► queued ──► wait ──► granted   │ session ends
-//!                  └─────► leave              └──────────► help: the same, by the first client that notices
+//!                  └─────► leave              └──────────► reconcile: the same, by any client
 //! ```
 //!
 //! `plan` is the core, and the other files call it. Only `wait` and `follow` wait. Nothing here
@@ -53,5 +53,5 @@ const TRIES_MAX: usize = 1_000;
 
 /// Returns the error for a call that ran out of attempts.
 fn crowded(name: &str) -> crate::Failure {
-    crate::Failure::contended(format!("others change the lock {name:?} too fast; ask again"))
+    crate::Failure::contended(format!("too many concurrent changes to lock {name:?}; retry"))
 }

@@ -1,8 +1,8 @@
-//! Reasons why a store did not answer.
+//! Reasons why a store did not respond.
 
 use std::fmt;
 
-/// A missing answer: its cause for programs, and one line of text for people.
+/// A missing response: its machine-readable cause, and a one-line message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub cause: Cause,
@@ -13,9 +13,9 @@ pub struct Outage {
 pub enum Cause {
     NoLeader,
     LeaderChanged,
-    /// Too few members answered in time.
+    /// Too few members responded in time.
     NoQuorum,
-    /// The cluster has too much to do, or too many clients change the same keys.
+    /// The cluster is overloaded, or too many clients change the same keys.
     Overloaded,
     /// The member is stopping.
     Stopping,
@@ -24,11 +24,11 @@ pub enum Cause {
 impl From<Cause> for Outage {
     fn from(cause: Cause) -> Outage {
         let text = match cause {
-            Cause::NoLeader => "no member is known to lead the cluster; ask again, here or at another member",
-            Cause::LeaderChanged => "the leader changed while this was under way; ask again",
-            Cause::NoQuorum => "the cluster did not answer in time; ask again, here or at another member",
-            Cause::Overloaded => "the cluster has too much to do; ask again in a moment",
-            Cause::Stopping => "this member is stopping; ask another one",
+            Cause::NoLeader => "the cluster has no known leader; retry on this or another member",
+            Cause::LeaderChanged => "the leader changed during the request; retry",
+            Cause::NoQuorum => "the cluster did not respond in time; retry on this or another member",
+            Cause::Overloaded => "the cluster is overloaded; retry shortly",
+            Cause::Stopping => "this member is stopping; retry on another member",
         };
         Outage { cause, text: text.to_owned() }
     }

@@ -106,12 +106,12 @@ pub enum Failure {
     #[error("{0}")]
     Unknown(Outage),
     /// The requested revisions have been compacted; `at` is the first available one.
-    #[error("what was asked for has been compacted away up to revision {at}")]
+    #[error("the requested revision has been compacted; the oldest available revision is {at}")]
     Compacted { at: i64 },
     /// The lease to use or to attach a key to does not exist.
-    #[error("there is no such lease")]
+    #[error("the lease does not exist")]
     LeaseUnknown,
-    #[error("there is such a lease already")]
+    #[error("a lease with this id already exists")]
     LeaseExists,
     /// The quota or another limit is exceeded. The operation was not performed.
     #[error("{0}")]

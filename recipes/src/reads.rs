@@ -44,35 +44,40 @@ impl Reads {
     }
 
     pub async fn run<P: Primitives>(self, primitives: &P, fresh: Fresh) -> Result<Found, Failure> {
-        let at_hand = match fresh {
+        let min_local_revision = match fresh {
             Fresh::Now => None,
             Fresh::Any => Some(0),
             Fresh::Since(revision) => Some(revision),
         };
-        if let Some(least) = at_hand {
+
+        // Try this member's state first, and fall back to a linearizable read.
+        if let Some(min_revision) = min_local_revision {
             let found = self.ask(primitives, true).await?;
-            if found.revision >= least {
+            if found.revision >= min_revision {
                 return Ok(found);
             }
         }
+
         self.ask(primitives, false).await
     }
 
     async fn ask<P: Primitives>(&self, primitives: &P, serializable: bool) -> Result<Found, Failure> {
         let range = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
         if let [only] = &self.0[..] {
-            let answer = primitives.range(range(only)).await?;
-            let revision = answer.header.map_or(0, |header| header.revision);
-            return Ok(Found { ranges: vec![answer.kvs], revision });
+            let response = primitives.range(range(only)).await?;
+            let revision = response.header.map_or(0, |header| header.revision);
+            return Ok(Found { ranges: vec![response.kvs], revision });
         }
-        let operation = |asked| RequestOp { request: Some(Request::RequestRange(range(asked))) };
+
+        let operation = |request| RequestOp { request: Some(Request::RequestRange(range(request))) };
         let txn = TxnRequest { success: self.0.iter().map(operation).collect(), ..TxnRequest::default() };
-        let answer = primitives.txn(txn).await?;
-        let ranges = answer.responses.into_iter().map(|response| match response.response {
+        let response = primitives.txn(txn).await?;
+
+        let ranges = response.responses.into_iter().map(|op| match op.response {
             Some(Response::ResponseRange(range)) => range.kvs,
             _ => Vec::new(),
         });
-        Ok(Found { ranges: ranges.collect(), revision: answer.header.map_or(0, |header| header.revision) })
+        Ok(Found { ranges: ranges.collect(), revision: response.header.map_or(0, |header| header.revision) })
     }
 }
 
@@ -88,10 +93,10 @@ impl Found {
     }
 }
 
-/// Fails only if a client has bypassed the recipes.
+/// Decodes a stored value. Fails only if a client has bypassed the recipes.
 pub fn decode<M: Message + Default>(kv: &KeyValue) -> Result<M, Failure> {
     M::decode(kv.value.clone()).map_err(|error| {
         let key = String::from_utf8_lossy(&kv.key).into_owned();
-        Failure::Invalid(format!("what stands in {key:?} is not what belongs there: {error}"))
+        Failure::Invalid(format!("cannot decode the value of {key:?}: {error}"))
     })
 }

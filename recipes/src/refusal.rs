@@ -15,14 +15,14 @@ pub enum Error {
     Refused(#[from] Refusal),
 }
 
-/// A refusal with text for people and a reason for programs.
+/// A refusal with a human-readable message and a machine-readable reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Refusal {
     pub reason: Reason,
     /// One line: what was requested, and what to do instead.
     pub text: String,
-    /// Further facts by name.
+    /// Machine-readable details by name.
     pub details: BTreeMap<&'static str, String>,
 }
 
@@ -86,14 +86,14 @@ impl Refusal {
         Refusal { reason, text: text.into(), details: BTreeMap::new() }
     }
 
-    /// Adds a fact for programs.
+    /// Adds a machine-readable detail.
     pub fn with(mut self, name: &'static str, value: impl ToString) -> Refusal {
         self.details.insert(name, value.to_string());
         self
     }
 
     pub fn session_gone(session: i64) -> Refusal {
-        let text = format!("session {session:x} is over, and with it all that it held; open a new one");
+        let text = format!("session {session:x} has ended and lost all its grants; open a new session");
         Refusal::new(Reason::SessionGone, text).with("session", format!("{session:x}"))
     }
 
@@ -102,7 +102,7 @@ impl Refusal {
     }
 
     pub fn stale_token(name: &str, token: i64) -> Refusal {
-        let text = format!("token {token} of {name:?} is not valid any more: stop what it was granted for");
+        let text = format!("token {token} of {name:?} is no longer valid; stop the work that it protected");
         Refusal::new(Reason::StaleToken, text).with("token", token)
     }
 }

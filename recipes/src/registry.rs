@@ -75,8 +75,8 @@ pub struct Registry<P> {
 }
 
 impl<P: Primitives> Registry<P> {
-    pub fn new(primitives: P, root: Root, supply: Dependencies) -> Registry<P> {
-        Registry { primitives, keys: Keys::new(root), supply, damping: Arc::default() }
+    pub fn new(primitives: P, root: Root, dependencies: Dependencies) -> Registry<P> {
+        Registry { primitives, keys: Keys::new(root), supply: dependencies, damping: Arc::default() }
     }
 
     /// Returns the same registry on another view of the store. Both share what is counted for
@@ -91,14 +91,14 @@ impl<P: Primitives> Registry<P> {
 
     /// Grants a lease and returns its id and TTL in seconds.
     async fn grant(&self, ttl_s: i64) -> Result<(i64, i64), Failure> {
-        let mut again = Attempts::default();
+        let mut attempts = Attempts::default();
         loop {
             let lease = (self.supply.lease)();
             match self.primitives.grant(lease, ttl_s).await {
                 Ok(ttl_s) => return Ok((lease, ttl_s)),
                 // The id is in use: try another. After a lost response, the lease may exist; it
                 // expires.
-                Err(failure @ (Failure::LeaseExists | Failure::Unknown(_))) => again.after(failure)?,
+                Err(failure @ (Failure::LeaseExists | Failure::Unknown(_))) => attempts.after(failure)?,
                 Err(failure) => return Err(failure),
             }
         }
@@ -107,7 +107,7 @@ impl<P: Primitives> Registry<P> {
     /// Revokes a lease that is not needed. If this fails, it expires.
     async fn give_up(&self, lease: Option<i64>) {
         if let Some(lease) = lease {
-            let _ends_by_itself = self.primitives.revoke(lease).await;
+            let _ = self.primitives.revoke(lease).await;
         }
     }
 }
@@ -119,7 +119,7 @@ struct Attempts(usize);
 impl Attempts {
     /// Allows another attempt after a conflict, up to the maximum.
     fn after_race(&mut self) -> Result<(), Failure> {
-        self.after(Failure::contended("too many clients change the same instance at once; ask again"))
+        self.after(Failure::contended("too many concurrent changes to the instance; retry"))
     }
 
     fn after(&mut self, failure: Failure) -> Result<(), Failure> {

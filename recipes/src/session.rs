@@ -47,43 +47,48 @@ pub struct Opened {
     pub revision: i64,
 }
 
-/// Opens a session with the lease id `unused`, which must be free. If the client key belongs to a
-/// live session, returns that one.
+/// Opens a session with the lease id `unused_lease`, which must be free. If the client key belongs
+/// to a live session, returns that one.
 pub async fn open<P: Primitives>(
     primitives: &P,
     root: &Root,
-    unused: i64,
-    wish: &OpenRequest,
+    unused_lease: i64,
+    request: &OpenRequest,
 ) -> Result<Opened, Error> {
-    check::ttl_s(wish.ttl_s)?;
-    check::labels(&wish.labels)?;
-    check::optional_id("client key", &wish.client_key)?;
-    let ttl = grant(primitives, unused, wish.ttl_s).await?;
+    check::ttl_s(request.ttl_s)?;
+    check::labels(&request.labels)?;
+    check::optional_id("client key", &request.client_key)?;
+
+    let ttl = grant(primitives, unused_lease, request.ttl_s).await?;
     let session = Session {
-        id: unused,
+        id: unused_lease,
         ttl,
-        labels: wish.labels.clone(),
-        client_key: wish.client_key.clone(),
-        opened_unix_ms: wish.unix_ms,
+        labels: request.labels.clone(),
+        client_key: request.client_key.clone(),
+        opened_unix_ms: request.unix_ms,
     };
+
     for _ in 0..TRIES_MAX {
-        let (other, revision) = match record(primitives, root, &session).await {
+        let (existing, revision) = match record(primitives, root, &session).await {
             Ok(recorded) => recorded,
             // The session was so short that it has already expired.
-            Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(unused).into()),
+            Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(unused_lease).into()),
             Err(failure) => return Err(failure.into()),
         };
-        let Some(other) = other else { return Ok(Opened { session, existed: false, revision }) };
-        if other.id == unused {
-            return Ok(Opened { session: other, existed: false, revision });
+        let Some(existing) = existing else { return Ok(Opened { session, existed: false, revision }) };
+
+        // The client key is taken, by an earlier attempt of this call or by another session.
+        if existing.id == unused_lease {
+            return Ok(Opened { session: existing, existed: false, revision });
         }
-        if primitives.keep_alive(other.id).await?.is_some() {
+        if primitives.keep_alive(existing.id).await?.is_some() {
             // Our lease is not needed. If this fails, it expires.
-            let _ = primitives.revoke(unused).await;
-            return Ok(Opened { session: other, existed: true, revision });
+            let _ = primitives.revoke(unused_lease).await;
+            return Ok(Opened { session: existing, existed: true, revision });
         }
     }
-    Err(Failure::contended("sessions of this client key end as fast as they are found; ask again").into())
+    Err(Failure::contended("sessions with this client key keep ending before they can be reused; retry")
+        .into())
 }
 
 /// Grants a lease. Only this call uses the id, so if the lease exists, an earlier attempt created
@@ -91,12 +96,12 @@ pub async fn open<P: Primitives>(
 async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
     match primitives.grant(lease, ttl_s).await {
         Ok(ttl_s) => Ok(ttl_s),
-        Err(Failure::Unknown(lost)) => match primitives.grant(lease, ttl_s).await {
+        Err(Failure::Unknown(outage)) => match primitives.grant(lease, ttl_s).await {
             Err(Failure::LeaseExists) => match primitives.time_to_live(lease).await? {
-                Some(left) => Ok(left.granted_s),
-                None => Err(Failure::Unavailable(lost)),
+                Some(ttl) => Ok(ttl.granted_s),
+                None => Err(Failure::Unavailable(outage)),
             },
-            again => again,
+            result => result,
         },
         Err(failure) => Err(failure),
     }
@@ -108,24 +113,26 @@ async fn record<P: Primitives>(
     root: &Root,
     session: &Session,
 ) -> Result<(Option<Session>, i64), Failure> {
-    let own = put(session_key(root, session.id), session, session.id);
-    let mut txn = TxnRequest { success: vec![own], ..TxnRequest::default() };
+    let put_record = put(session_key(root, session.id), session, session.id);
+    let mut txn = TxnRequest { success: vec![put_record], ..TxnRequest::default() };
     if !session.client_key.is_empty() {
         let key = opened_key(root, &session.client_key);
         txn.compare.push(absent(&key));
         txn.failure.push(read(&key));
         txn.success.push(put(key, session, session.id));
     }
-    let answer = match primitives.txn(txn.clone()).await {
+
+    let response = match primitives.txn(txn.clone()).await {
         // If the first attempt was committed, the second one finds this session.
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        answer => answer?,
+        result => result?,
     };
-    let revision = answer.header.map_or(0, |header| header.revision);
-    if answer.succeeded {
+
+    let revision = response.header.map_or(0, |header| header.revision);
+    if response.succeeded {
         return Ok((None, revision));
     }
-    let found = answer.responses.first().and_then(first_kv);
+    let found = response.responses.first().and_then(first_kv);
     Ok((found.map(decode::<Session>).transpose()?, revision))
 }
 
@@ -133,13 +140,13 @@ async fn record<P: Primitives>(
 pub async fn close<P: Primitives>(
     primitives: &P,
     root: &Root,
-    unused: i64,
+    unused_lease: i64,
     session: i64,
     unix_ms: i64,
 ) -> Result<bool, Error> {
     check::session(session)?;
-    let word = Ended { session, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
-    Ok(record_end(primitives, root, unused, &word).await? && revoke(primitives, session).await?)
+    let ended = Ended { session, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
+    Ok(record_end(primitives, root, unused_lease, &ended).await? && revoke(primitives, session).await?)
 }
 
 /// Ends another owner's session and records the reason. Returns whether it existed. Successors start
@@ -147,23 +154,24 @@ pub async fn close<P: Primitives>(
 pub async fn kill<P: Primitives>(
     primitives: &P,
     root: &Root,
-    unused: i64,
-    word: &Ended,
+    unused_lease: i64,
+    ended: &Ended,
 ) -> Result<bool, Error> {
-    Ok(record_kill(primitives, root, unused, word).await? && revoke(primitives, word.session).await?)
+    Ok(record_kill(primitives, root, unused_lease, ended).await? && revoke(primitives, ended.session).await?)
 }
 
 /// Records that a session is being killed. Returns whether it exists.
 pub(crate) async fn record_kill<P: Primitives>(
     primitives: &P,
     root: &Root,
-    unused: i64,
-    word: &Ended,
+    unused_lease: i64,
+    ended: &Ended,
 ) -> Result<bool, Error> {
-    check::session(word.session)?;
-    check::note(&word.reason)?;
-    check::optional_id("killer's", &word.by)?;
-    record_end(primitives, root, unused, &Ended { how: ended::How::Killed.into(), ..word.clone() }).await
+    check::session(ended.session)?;
+    check::note(&ended.reason)?;
+    check::optional_id("requester", &ended.by)?;
+    record_end(primitives, root, unused_lease, &Ended { how: ended::How::Killed.into(), ..ended.clone() })
+        .await
 }
 
 /// Writes the record before the session's keys disappear, so that clients that see them disappear
@@ -171,22 +179,24 @@ pub(crate) async fn record_kill<P: Primitives>(
 async fn record_end<P: Primitives>(
     primitives: &P,
     root: &Root,
-    unused: i64,
-    word: &Ended,
+    unused_lease: i64,
+    ended: &Ended,
 ) -> Result<bool, Error> {
-    if primitives.time_to_live(word.session).await?.is_none() {
+    if primitives.time_to_live(ended.session).await?.is_none() {
         return Ok(false);
     }
-    grant(primitives, unused, ENDED_TTL_S).await?;
-    let key = ended_key(root, word.session);
+
+    grant(primitives, unused_lease, ENDED_TTL_S).await?;
+    let key = ended_key(root, ended.session);
     let txn = TxnRequest {
         compare: vec![absent(&key)],
-        success: vec![put(key, word, unused)],
+        success: vec![put(key, ended, unused_lease)],
         failure: Vec::new(),
     };
+
     match primitives.txn(txn.clone()).await {
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        answer => answer?,
+        result => result?,
     };
     Ok(true)
 }
@@ -194,9 +204,9 @@ async fn record_end<P: Primitives>(
 /// Revokes a session's lease. Returns whether it existed.
 pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: i64) -> Result<bool, Error> {
     match primitives.revoke(session).await {
-        // The session has ended, by this call or by itself.
+        // The session has ended, by this call or by expiry.
         Err(Failure::Unknown(_)) => Ok(primitives.revoke(session).await.map(|_| true)?),
-        gone => Ok(gone?),
+        result => Ok(result?),
     }
 }
 
@@ -229,12 +239,13 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
     let Some(mut segments) = root.segments(&key) else {
         return Some(Belonging { key, ..Belonging::default() });
     };
+
     let role = segments.split_off(segments.len().min(2));
     let mut segments = segments.into_iter();
     let kind = segments.next().unwrap_or_default();
     let name = segments.next().unwrap_or_default();
-    let own = OWN_KINDS.contains(&&*kind);
-    (!own).then_some(Belonging { key, kind, name, role })
+    let is_session_record = OWN_KINDS.contains(&&*kind);
+    (!is_session_record).then_some(Belonging { key, kind, name, role })
 }
 
 /// Lists sessions after the id `after`. Returns them with the start of the next page and the
@@ -246,19 +257,21 @@ pub async fn list<P: Primitives>(
     limit: i64,
 ) -> Result<(Vec<Session>, i64, i64), Error> {
     if !(1..=PAGE_MAX).contains(&limit) {
-        let text = format!("a page has 1 to {PAGE_MAX} sessions, not {limit}");
+        let text = format!("limit must be between 1 and {PAGE_MAX}, got {limit}");
         return Err(Refusal::new(Reason::Invalid, text).into());
     }
+
     let (mut from, end) = root.below(&["session"]);
     if after != 0 {
         from = session_key(root, after);
         from.push(0);
     }
     let range = RangeRequest { key: from.into(), range_end: end.into(), limit, ..RangeRequest::default() };
-    let answer = primitives.range(range).await?;
-    let sessions = answer.kvs.iter().map(decode::<Session>).collect::<Result<Vec<_>, _>>()?;
-    let next = if answer.more { sessions.last().map_or(0, |session| session.id) } else { 0 };
-    Ok((sessions, next, answer.header.map_or(0, |header| header.revision)))
+    let response = primitives.range(range).await?;
+
+    let sessions = response.kvs.iter().map(decode::<Session>).collect::<Result<Vec<_>, _>>()?;
+    let next = if response.more { sessions.last().map_or(0, |session| session.id) } else { 0 };
+    Ok((sessions, next, response.header.map_or(0, |header| header.revision)))
 }
 
 /// Formats a session id for keys, in an order that puts negative ids last.
@@ -288,8 +301,8 @@ async fn find<P: Primitives, M: Message + Default>(
     key: Vec<u8>,
 ) -> Result<Option<M>, Failure> {
     let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
-    let answer = primitives.range(range).await?;
-    answer.kvs.first().map(decode).transpose()
+    let response = primitives.range(range).await?;
+    response.kvs.first().map(decode).transpose()
 }
 
 /// Requires that the key does not exist: its creation revision is then 0.
@@ -318,6 +331,6 @@ fn first_kv(response: &ResponseOp) -> Option<&KeyValue> {
 fn decode<M: Message + Default>(kv: &KeyValue) -> Result<M, Failure> {
     M::decode(kv.value.clone()).map_err(|error| {
         let key = String::from_utf8_lossy(&kv.key);
-        Failure::Invalid(format!("the record at {key} cannot be read: {error}; upgrade what reads it"))
+        Failure::Invalid(format!("cannot decode the session record at {key}: {error}; upgrade this binary"))
     })
 }

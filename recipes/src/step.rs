@@ -111,7 +111,10 @@ impl Step {
     pub async fn run<P: Primitives>(self, primitives: &P) -> Result<Ran, Failure> {
         // Reads of different revisions can show one owner as holder and as waiter. The conditions
         // would fail, but the store refuses such a transaction before it checks them.
-        let contradicts = |op: &RequestOp| matches!(&op.request, Some(Request::RequestDeleteRange(delete)) if self.puts(&delete.key));
+        let contradicts = |op: &RequestOp| match &op.request {
+            Some(Request::RequestDeleteRange(delete)) => self.puts(&delete.key),
+            _ => false,
+        };
         if self.success.iter().any(contradicts) {
             return Ok(Ran::Overtaken);
         }
@@ -150,9 +153,11 @@ impl Step {
     }
 }
 
-fn ran(answer: Result<TxnResponse, Failure>) -> Result<Ran, Failure> {
-    match answer {
-        Ok(answer) if answer.succeeded => Ok(Ran::Done(answer.header.map_or(0, |header| header.revision))),
+fn ran(result: Result<TxnResponse, Failure>) -> Result<Ran, Failure> {
+    match result {
+        Ok(response) if response.succeeded => {
+            Ok(Ran::Done(response.header.map_or(0, |header| header.revision)))
+        }
         Ok(_) => Ok(Ran::Overtaken),
         Err(Failure::Unknown(_)) => Ok(Ran::Unknown),
         Err(failure) => Err(failure),

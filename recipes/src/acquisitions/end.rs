@@ -74,14 +74,14 @@ pub async fn barriers<P: Primitives>(
 pub async fn kill<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
-    unused: i64,
+    unused_lease: i64,
     ended: &Ended,
 ) -> Result<bool, Error> {
     let session = ended.session;
     let call = Call { primitives, root, session, ids: None, unix_ms: ended.unix_ms };
 
     // Once the end is on record, no tracked acquisition can start.
-    let existed = session::record_kill(primitives, root, unused, ended).await?;
+    let existed = session::record_kill(primitives, root, unused_lease, ended).await?;
     call.clear(Some(ended)).await?;
 
     if ended.skip_delay {
@@ -142,13 +142,17 @@ impl<P: LeaseKeys> Call<'_, P> {
             let Role::Waiter { keys } = &item.role else { continue };
             let step = waiters.entry(item.acquisition_id).or_default();
             step.created(keys[0].clone(), item.created);
-            keys.iter().for_each(|key| step.delete(key.clone()));
+            for key in keys {
+                step.delete(key.clone());
+            }
         }
 
         let mut waiters = waiters.into_values().peekable();
         while waiters.peek().is_some() {
             let mut batch = Step::default();
-            waiters.by_ref().take(WAITERS_PER_TXN).for_each(|step| batch.nest(step));
+            for step in waiters.by_ref().take(WAITERS_PER_TXN) {
+                batch.nest(step);
+            }
             batch.run(self.primitives).await?;
         }
         Ok(())
@@ -157,6 +161,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
         let Call { primitives, root, unix_ms, .. } = *self;
         let Item { acquisition_id, name, created: token, role } = item;
+
         match (role, kill) {
             (Role::Waiter { keys }, _) => self.reconcile(&keys[0]).await?,
             (Role::Holder(owner, _), None) => {
@@ -236,8 +241,11 @@ impl<P: LeaseKeys> Call<'_, P> {
     }
 
     fn contended(&self) -> Error {
-        Failure::contended(format!("the acquisitions of session {:x} change too fast; retry", self.session))
-            .into()
+        Failure::contended(format!(
+            "too many concurrent changes to the acquisitions of session {:x}; retry",
+            self.session
+        ))
+        .into()
     }
 }
 

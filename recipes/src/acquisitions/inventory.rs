@@ -42,7 +42,7 @@ pub(super) struct Item {
 pub(super) enum Role {
     Holder(Owner, LockHolding),
     Leader,
-    /// A place in a queue, or a candidate. `keys` starts with the item's own key.
+    /// A lock waiter, or a candidate. `keys` starts with the item's own key.
     Waiter {
         keys: Vec<Vec<u8>>,
     },
@@ -70,6 +70,7 @@ impl Inventory {
 
 fn item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let Some((name, part)) = part(root, &kv.key) else { return election_item(root, kv) };
+
     let (acquisition_id, role) = match part {
         Part::Holder { owner, .. } => {
             let holding: LockHolding = decode(kv)?;
@@ -77,13 +78,12 @@ fn item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
         }
         Part::Queued { owner, .. } => {
             let LockQueued { acquisition_id, .. } = decode(kv)?;
-            (
-                acquisition_id,
-                Role::Waiter { keys: vec![kv.key.to_vec(), Keys::new(root, &name).place(&owner)] },
-            )
+            let keys = vec![kv.key.to_vec(), Keys::new(root, &name).place(&owner)];
+            (acquisition_id, Role::Waiter { keys })
         }
         _ => return Ok(None),
     };
+
     Ok(Some(Item { acquisition_id, name, created: kv.create_revision, role }))
 }
 

@@ -1,16 +1,18 @@
-//! Follows a candidate from its entry until its candidacy or term has ended. The fold over changes
-//! is pure. It is fed by a watch that starts at the revision of the candidacy, so no event is
-//! missed.
+//! Follows a candidate from its entry until its candidacy or term has ended. A pure tracker turns
+//! changes into events. It is fed by a watch that starts at the revision of the candidacy, so no
+//! event is missed.
 
 use std::collections::VecDeque;
 
 use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::tenure::v1::campaign_event::ended::Reason;
 use tenure_proto::tenure::v1::campaign_event::{Elected, Ended, Event, HandoverEnded, Waiting};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{CampaignRequest, Candidate, ElectionTerm, Handover};
 
+use super::candidacy::{Enqueued, IfDeposed};
 use super::keys::{KeyRole, Keys};
 use super::state::{self, State};
 use super::{Elections, asked};
@@ -63,23 +65,24 @@ impl<P: Primitives> Elections<P> {
     /// Becomes a candidate, unless it already is one, and follows the candidacy.
     pub async fn campaign(&self, request: &CampaignRequest) -> Result<Campaign<P>, Error> {
         let keys = self.keys(&request.name);
-        let (state, deposed) = self.enqueue(&keys, request, true).await?;
+        let Enqueued { state, deposed_term } = self.enqueue(&keys, request, IfDeposed::Report).await?;
         let (from, to) = keys.all();
         let changes = self.primitives.watch(from, to, state.revision + 1).await?;
-        let mut fold = Fold::of(&request.candidate_id, request.session_id);
-        let events = match deposed {
+
+        let mut tracker = Fold::of(&request.candidate_id, request.session_id);
+        let events = match deposed_term {
             Some(term) => {
-                fold.phase = Phase::Over;
+                tracker.phase = Phase::Over;
                 vec![Event::Ended(term_ended(&term))]
             }
-            None => fold.begin(&keys, &state),
+            None => tracker.begin(&keys, &state),
         };
 
         let ready = events.into_iter().map(|event| (state.revision, event)).collect();
         Ok(Campaign {
             elections: self.clone(),
             keys,
-            fold,
+            fold: tracker,
             changes,
             ready,
             revision: state.revision,
@@ -108,12 +111,13 @@ impl<P: Primitives> Campaign<P> {
             if let Some((_, Event::Ended(ended))) = self.ready.front()
                 && ended.end() == End::Deposed
             {
-                // The leader must learn of its end even if this fails; it is then told twice.
+                // The leader must learn of its end even if this fails; it is then notified twice.
                 let _ = self.elections.forget_deposed(&self.keys, &self.fold.id, self.fold.session).await;
             }
-            if let Some(told) = self.ready.pop_front() {
-                return Ok(Some(told));
+            if let Some(event) = self.ready.pop_front() {
+                return Ok(Some(event));
             }
+
             match self.fold.phase {
                 Phase::Over => return Ok(None),
                 Phase::Gone => self.find_out().await?,
@@ -134,8 +138,9 @@ impl<P: Primitives> Campaign<P> {
     fn take(&mut self, change: &Change) {
         self.revision = change.revision;
         self.help_due |= self.helps && change.events.iter().any(|event| event.r#type() == EventType::Delete);
-        let told = self.fold.change(&self.keys, change);
-        self.ready.extend(told.map(|event| (change.revision, event)));
+
+        let next_event = self.fold.change(&self.keys, change);
+        self.ready.extend(next_event.map(|event| (change.revision, event)));
     }
 
     /// Determines why a candidacy ended without a term.
@@ -147,6 +152,7 @@ impl<P: Primitives> Campaign<P> {
             }
             None => Ended { reason: Reason::Withdrawn.into(), ..Ended::default() },
         };
+
         self.fold.phase = Phase::Over;
         self.ready.push_back((self.revision, Event::Ended(ended)));
         Ok(())
@@ -159,29 +165,34 @@ impl<P: Primitives> Campaign<P> {
         self.changes = self.elections.primitives.watch(from, to, state.revision + 1).await?;
         self.stale = false;
         self.revision = state.revision;
-        let before = self.fold.phase;
-        let mut told = self.fold.begin(&self.keys, &state);
-        if before == self.fold.phase {
+
+        let previous_phase = self.fold.phase;
+        let mut events = self.fold.begin(&self.keys, &state);
+        if previous_phase == self.fold.phase {
             // The candidate's state has been reported already, but a switchover may be new.
-            told.retain(|event| matches!(event, Event::HandoverRequested(_)));
+            events.retain(|event| matches!(event, Event::HandoverRequested(_)));
         }
-        self.ready.extend(told.into_iter().map(|event| (state.revision, event)));
+        self.ready.extend(events.into_iter().map(|event| (state.revision, event)));
         Ok(())
     }
 }
 
 impl<P: Primitives> Elections<P> {
     /// Returns the term that this candidacy led to, if it has ended and is on record.
-    async fn own_term(&self, keys: &Keys, fold: &Fold) -> Result<Option<ElectionTerm>, Failure> {
+    async fn own_term(&self, keys: &Keys, tracker: &Fold) -> Result<Option<ElectionTerm>, Failure> {
         let (from, to) = keys.pasts();
-        let range =
-            RangeRequest { min_mod_revision: fold.since, limit: TERMS_SEARCHED, ..asked::range((from, to)) };
+        let range = RangeRequest {
+            min_mod_revision: tracker.since,
+            limit: TERMS_SEARCHED,
+            ..asked::range((from, to))
+        };
+
         for kv in &self.primitives.range(range).await?.kvs {
             let term = state::past(kv)?;
             if term
                 .leader
                 .as_ref()
-                .is_some_and(|leader| fold.is(leader) && leader.since_revision == fold.since)
+                .is_some_and(|leader| tracker.is(leader) && leader.since_revision == tracker.since)
             {
                 return Ok(Some(term));
             }
@@ -204,18 +215,19 @@ impl Fold {
         if let Some(term) = state.led_by(&self.id, self.session) {
             self.phase = Phase::Leading(term.epoch);
             self.since = term.leader.as_ref().map_or(0, |leader| leader.since_revision);
-            let mut told = vec![elected(keys, term.epoch, term.token)];
+            let mut events = vec![elected(keys, term.epoch, term.token)];
             let handover = state.handover.as_ref().map(|handover| &handover.value);
-            told.extend(handover.and_then(|handover| self.asked(handover)));
-            return told;
+            events.extend(handover.and_then(|handover| self.asked(handover)));
+            return events;
         }
-        let Some(at) = state.position(&self.id, self.session) else {
+
+        let Some(index) = state.position(&self.id, self.session) else {
             self.phase = Phase::Gone;
             return Vec::new();
         };
         self.phase = Phase::Waiting;
-        self.since = state.candidates[at].value.since_revision;
-        let ahead = i64::try_from(at).unwrap_or(i64::MAX);
+        self.since = state.candidates[index].value.since_revision;
+        let ahead = i64::try_from(index).unwrap_or(i64::MAX);
         vec![Event::Waiting(Waiting { ahead, term: state.leading().cloned() })]
     }
 
@@ -228,18 +240,21 @@ impl Fold {
     }
 
     fn waiting(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
-        let own = KeyRole::Candidate { id: self.id.clone(), session: self.session };
-        if !places(keys, change).any(|(place, put)| place == own && put.is_none()) {
+        let candidate_role = KeyRole::Candidate { id: self.id.clone(), session: self.session };
+        if !places(keys, change).any(|(role, put)| role == candidate_role && put.is_none()) {
             return None;
         }
-        for (place, put) in places(keys, change) {
-            if let (KeyRole::Leader(epoch), Some(kv)) = (place, put)
+
+        // The candidate's key was deleted. If it was elected, the same revision has its leader key.
+        for (role, put) in places(keys, change) {
+            if let (KeyRole::Leader(epoch), Some(kv)) = (role, put)
                 && state::decode::<Candidate>(kv).is_ok_and(|leader| self.is(&leader))
             {
                 self.phase = Phase::Leading(epoch);
                 return Some(elected(keys, epoch, kv.create_revision));
             }
         }
+
         self.phase = Phase::Gone;
         None
     }
@@ -247,22 +262,24 @@ impl Fold {
     fn leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
         let mut handover = None;
         let mut record = None;
-        let mut gone = false;
-        for (place, put) in places(keys, change) {
-            match (place, put) {
-                (KeyRole::Leader(of), None) => gone |= of == epoch,
-                (KeyRole::Past(of), Some(kv)) if of == epoch => record = state::past(kv).ok(),
+        let mut leader_deleted = false;
+        for (role, put) in places(keys, change) {
+            match (role, put) {
+                (KeyRole::Leader(key_epoch), None) => leader_deleted |= key_epoch == epoch,
+                (KeyRole::Past(key_epoch), Some(kv)) if key_epoch == epoch => record = state::past(kv).ok(),
                 (KeyRole::Handover, put) => {
                     handover = Some(put.and_then(|kv| state::decode::<Handover>(kv).ok()))
                 }
                 _ => {}
             }
         }
-        if gone {
+
+        if leader_deleted {
             self.phase = Phase::Over;
             let lost = Ended { reason: Reason::SessionLost.into(), epoch, ..Ended::default() };
             return Some(Event::Ended(record.as_ref().map_or(lost, term_ended)));
         }
+
         match handover? {
             Some(handover) => self.asked(&handover),
             None => {
@@ -273,9 +290,9 @@ impl Fold {
     }
 
     fn asked(&mut self, handover: &Handover) -> Option<Event> {
-        let news = self.handover.as_ref() != Some(&handover.transfer_id);
+        let is_new = self.handover.as_ref() != Some(&handover.transfer_id);
         self.handover = Some(handover.transfer_id.clone());
-        news.then(|| Event::HandoverRequested(handover.clone()))
+        is_new.then(|| Event::HandoverRequested(handover.clone()))
     }
 }
 
@@ -299,7 +316,7 @@ fn term_ended(term: &ElectionTerm) -> Ended {
 pub(super) fn places<'a>(
     keys: &'a Keys,
     change: &'a Change,
-) -> impl Iterator<Item = (KeyRole, Option<&'a tenure_proto::mvccpb::KeyValue>)> {
+) -> impl Iterator<Item = (KeyRole, Option<&'a KeyValue>)> {
     change.events.iter().filter_map(|event| {
         let kv = event.kv.as_ref()?;
         Some((keys.role(&kv.key)?, (event.r#type() == EventType::Put).then_some(kv)))

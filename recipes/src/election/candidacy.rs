@@ -1,9 +1,9 @@
 //! The calls of a candidate: entering the election, updating its data and withdrawing.
 
 use tenure_proto::etcdserverpb::TxnRequest;
-use tenure_proto::tenure::v1::stand_response::Outcome as Stood;
-use tenure_proto::tenure::v1::update_candidate_response::Outcome as Updated;
-use tenure_proto::tenure::v1::withdraw_response::Outcome as Withdrew;
+use tenure_proto::tenure::v1::stand_response::Outcome as StandOutcome;
+use tenure_proto::tenure::v1::update_candidate_response::Outcome as UpdateOutcome;
+use tenure_proto::tenure::v1::withdraw_response::Outcome as WithdrawOutcome;
 use tenure_proto::tenure::v1::{
     CampaignRequest, Candidate, ElectionResignRequest, ElectionTerm, StandResponse, UpdateCandidateRequest,
     UpdateCandidateResponse, WithdrawRequest, WithdrawResponse,
@@ -13,6 +13,7 @@ use super::keys::Keys;
 use super::state::State;
 use super::wellformed::{self, CANDIDATES_MAX};
 use super::{Elections, Tries, asked, header};
+use crate::attempt::Attempt;
 use crate::guard;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
@@ -20,39 +21,53 @@ use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 use crate::tracking::{self, slot::Slot};
 
+/// Treatment of an untracked candidate that has not been notified that it was deposed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfDeposed {
+    /// Start a new candidacy.
+    Rejoin,
+    /// Return the ended term instead, because the call may be a reconnect.
+    Report,
+}
+
+/// Result of entering an election.
+pub(super) struct Enqueued {
+    pub state: State,
+    /// Set if no candidacy was started because of [`IfDeposed::Report`].
+    pub deposed_term: Option<ElectionTerm>,
+}
+
 impl<P: Primitives> Elections<P> {
     /// Becomes a candidate, unless it already is one, and returns its state.
     pub async fn stand(&self, request: &CampaignRequest) -> Result<StandResponse, Error> {
         let keys = self.keys(&request.name);
-        let (state, _) = self.enqueue(&keys, request, false).await?;
+        let state = self.enqueue(&keys, request, IfDeposed::Rejoin).await?.state;
         stands(&keys, &state, &request.candidate_id, request.session_id)
             .ok_or_else(|| Refusal::session_gone(request.session_id).into())
     }
 
     /// Becomes a candidate, unless it already is one. Returns the state after all due transitions.
-    ///
-    /// With `may_reconnect`, an untracked candidate that has not been told that it was deposed does
-    /// not stand again. Its term is returned instead.
     pub(super) async fn enqueue(
         &self,
         keys: &Keys,
         request: &CampaignRequest,
-        may_reconnect: bool,
-    ) -> Result<(State, Option<ElectionTerm>), Error> {
+        if_deposed: IfDeposed,
+    ) -> Result<Enqueued, Error> {
         wellformed::campaign(request)?;
         let id = &request.candidate_id;
         let session = request.session_id;
         let tracked = request.acquisition_id != 0;
-        let is_own = |candidate: &Candidate| !tracked || candidate.acquisition_id == request.acquisition_id;
+        let is_same_acquisition =
+            |candidate: &Candidate| !tracked || candidate.acquisition_id == request.acquisition_id;
 
-        let mut tries = Tries::default();
+        let mut attempts = Tries::default();
         loop {
             // In this order, a used id whose candidate is missing has certainly ended.
             let slot =
                 Slot::read(&self.primitives, &self.root, session, request.acquisition_id, Fresh::Now).await?;
             let state = self.read(keys).await?;
-            let standing = state.standing(id, session);
-            if standing.is_some_and(is_own) {
+            let existing = state.standing(id, session);
+            if existing.is_some_and(is_same_acquisition) {
                 break;
             }
 
@@ -60,41 +75,46 @@ impl<P: Primitives> Elections<P> {
             if let Some(slot) = slot {
                 slot.check_unused()?;
                 slot.consume(&mut step, &self.root);
-            } else if may_reconnect && let Some(term) = self.deposed_term(keys, id, session, &state).await? {
-                return Ok((state, Some(term)));
+            } else if if_deposed == IfDeposed::Report
+                && let Some(term) = self.deposed_term(keys, id, session, &state).await?
+            {
+                return Ok(Enqueued { state, deposed_term: Some(term) });
             }
-            if standing.is_some() {
+
+            if existing.is_some() {
                 let text = format!(
-                    "candidate {id:?} of this session already stands in election {:?}; use another id",
+                    "candidate {id:?} of this session is already in election {:?}; use another id",
                     keys.name()
                 );
                 return Err(Refusal::new(Reason::IdentityConflict, text).into());
             }
             if state.candidates.len() >= CANDIDATES_MAX {
-                let text =
-                    format!("election {:?} has {CANDIDATES_MAX} candidates and takes no more", keys.name());
+                let text = format!(
+                    "election {:?} has reached the limit of {CANDIDATES_MAX} candidates",
+                    keys.name()
+                );
                 return Err(Refusal::new(Reason::QueueFull, text).into());
             }
 
             let mut txn = enter_candidate(keys, &state, request);
             step.append_to(&mut txn);
-            let tried = match self.primitives.txn(txn).await {
-                Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(session).into()),
-                answer => answer.map(|response| response.succeeded.then(|| asked::revision(&response))),
-            };
-            if tries.count(keys, tried)?.is_some() {
+            let result = self.commit(txn).await;
+            if matches!(result, Err(Failure::LeaseUnknown)) {
+                return Err(Refusal::session_gone(session).into());
+            }
+            if let Attempt::Done(_) = attempts.count(keys, result)? {
                 break;
             }
         }
 
         let state = self.help(keys).await?;
-        if tracked && !state.standing(id, session).is_some_and(is_own) {
+        if tracked && !state.standing(id, session).is_some_and(is_same_acquisition) {
             return Err(Refusal::acquisition_ended().into());
         }
-        Ok((state, None))
+        Ok(Enqueued { state, deposed_term: None })
     }
 
-    /// Returns the term of an untracked leader that has not been told that it was deposed.
+    /// Returns the term of an untracked leader that has not been notified that it was deposed.
     async fn deposed_term(
         &self,
         keys: &Keys,
@@ -123,38 +143,42 @@ impl<P: Primitives> Elections<P> {
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
         let session = request.session_id;
-        let mut tries = Tries::default();
+
+        let mut attempts = Tries::default();
         loop {
             let state = self.read(&keys).await?;
-            let answer = |outcome: Updated, revision| {
+            let respond = |outcome: UpdateOutcome, revision| {
                 Ok(UpdateCandidateResponse { header: header(revision), outcome: outcome.into() })
             };
+
             if state.led_by(id, session).is_some() {
-                return answer(Updated::Leading, state.revision);
+                return respond(UpdateOutcome::Leading, state.revision);
             }
-            let Some(at) = state.position(id, session) else {
-                return answer(Updated::NotStanding, state.revision);
+            let Some(index) = state.position(id, session) else {
+                return respond(UpdateOutcome::NotStanding, state.revision);
             };
-            let found = &state.candidates[at];
-            if found.value.seq >= request.seq {
+
+            let current = &state.candidates[index];
+            if current.value.seq >= request.seq {
                 // If this is a retry of an update whose response was lost, transitions that follow
                 // from it may still be due.
                 self.help(&keys).await?;
-                let outcome = if tries.unknown > 0 { Updated::Updated } else { Updated::Superseded };
-                return answer(outcome, state.revision);
+                let outcome =
+                    if attempts.unknown > 0 { UpdateOutcome::Updated } else { UpdateOutcome::Superseded };
+                return respond(outcome, state.revision);
             }
+
             let key = keys.candidate(id, session);
-            let candidate = updated(&found.value, request);
+            let candidate = updated(&current.value, request);
             let txn = TxnRequest {
-                compare: vec![asked::changed(key.clone(), found.changed)],
+                compare: vec![asked::changed(key.clone(), current.changed)],
                 success: vec![asked::put(key, &candidate, session)],
                 failure: Vec::new(),
             };
-            let tried = self.primitives.txn(txn).await;
-            let tried = tried.map(|response| response.succeeded.then(|| asked::revision(&response)));
-            if let Some(revision) = tries.count(&keys, tried)? {
+            let result = self.commit(txn).await;
+            if let Attempt::Done(revision) = attempts.count(&keys, result)? {
                 self.help(&keys).await?;
-                return answer(Updated::Updated, revision);
+                return respond(UpdateOutcome::Updated, revision);
             }
         }
     }
@@ -165,12 +189,14 @@ impl<P: Primitives> Elections<P> {
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
         let session = request.session_id;
-        let mut tries = Tries::default();
+
+        let mut attempts = Tries::default();
         loop {
             let state = self.read(&keys).await?;
-            let answer = |outcome: Withdrew, revision| {
+            let respond = |outcome: WithdrawOutcome, revision| {
                 Ok(WithdrawResponse { header: header(revision), outcome: outcome.into() })
             };
+
             if let Some(term) = state.led_by(id, session) {
                 let name = request.name.clone();
                 let token = term.token;
@@ -179,20 +205,26 @@ impl<P: Primitives> Elections<P> {
                     .await?;
                 let resigned = self.read(&keys).await?;
                 if resigned.current(token).is_none() {
-                    return answer(Withdrew::Resigned, resigned.revision);
+                    return respond(WithdrawOutcome::Resigned, resigned.revision);
                 }
-                tries.count(&keys, Ok(None))?;
+                attempts.count(&keys, Ok(Attempt::Retry))?;
                 continue;
             }
-            let Some(at) = state.position(id, session) else {
+
+            let Some(index) = state.position(id, session) else {
                 if self.deposed_term(&keys, id, session, &state).await?.is_some() {
                     self.forget_deposed(&keys, id, session).await?;
                 }
-                let outcome = if tries.unknown > 0 { Withdrew::Withdrawn } else { Withdrew::NotStanding };
-                return answer(outcome, state.revision);
+                let outcome = if attempts.unknown > 0 {
+                    WithdrawOutcome::Withdrawn
+                } else {
+                    WithdrawOutcome::NotStanding
+                };
+                return respond(outcome, state.revision);
             };
+
             let key = keys.candidate(id, session);
-            let candidate = &state.candidates[at].value;
+            let candidate = &state.candidates[index].value;
             let mut step = Step::default();
             step.created(key.clone(), candidate.since_revision);
             step.delete(key);
@@ -200,11 +232,10 @@ impl<P: Primitives> Elections<P> {
                 tracking::notify(&mut step, &self.root, session);
             }
 
-            let tried = self.primitives.txn(step.txn()).await;
-            let tried = tried.map(|response| response.succeeded.then(|| asked::revision(&response)));
-            if let Some(revision) = tries.count(&keys, tried)? {
+            let result = self.commit(step.txn()).await;
+            if let Attempt::Done(revision) = attempts.count(&keys, result)? {
                 self.help(&keys).await?;
-                return answer(Withdrew::Withdrawn, revision);
+                return respond(WithdrawOutcome::Withdrawn, revision);
             }
         }
     }
@@ -215,15 +246,21 @@ pub(super) fn stands(keys: &Keys, state: &State, id: &str, session: i64) -> Opti
     let response = StandResponse { header: header(state.revision), ..StandResponse::default() };
     if let Some(term) = state.led_by(id, session) {
         return Some(StandResponse {
-            outcome: Stood::Leading.into(),
+            outcome: StandOutcome::Leading.into(),
             guard: Some(guard::of(&keys.leader(term.epoch), term.token)),
             term: Some(term.clone()),
             handover: state.handover.as_ref().map(|handover| handover.value.clone()),
             ..response
         });
     }
+
     let ahead = state.position(id, session)?.try_into().ok()?;
-    Some(StandResponse { outcome: Stood::Queued.into(), ahead, term: state.leading().cloned(), ..response })
+    Some(StandResponse {
+        outcome: StandOutcome::Queued.into(),
+        ahead,
+        term: state.leading().cloned(),
+        ..response
+    })
 }
 
 /// Builds the transaction that creates the candidate's key, provided that it neither waits nor
@@ -240,16 +277,18 @@ fn enter_candidate(keys: &Keys, state: &State, request: &CampaignRequest) -> Txn
         acquisition_id: request.acquisition_id,
         ..Candidate::default()
     };
+
     let key = keys.candidate(&candidate.id, candidate.session_id);
-    let last = state.last.as_ref().map_or(0, |last| last.changed);
+    let term_revision = state.last.as_ref().map_or(0, |last| last.changed);
     let mut txn = TxnRequest {
-        compare: vec![asked::created(key.clone(), 0), asked::changed(keys.now(), last)],
+        compare: vec![asked::created(key.clone(), 0), asked::changed(keys.now(), term_revision)],
         success: vec![
             asked::put(key, &candidate, candidate.session_id),
             asked::delete(keys.deposed(&candidate.id, candidate.session_id)),
         ],
         failure: Vec::new(),
     };
+
     if !state.policy.kept {
         txn.compare.push(asked::created(keys.policy(), 0));
         txn.success.push(asked::put(keys.policy(), &state.policy.to_message(), 0));

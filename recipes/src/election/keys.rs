@@ -101,7 +101,7 @@ impl Keys {
         self.at(&["candidate", id, &hexadecimal(session)])
     }
 
-    /// Returns the key that exists until an untracked leader has been told that it was deposed.
+    /// Returns the key that exists until an untracked leader has been notified that it was deposed.
     pub(super) fn deposed(&self, id: &str, session: i64) -> Vec<u8> {
         self.at(&["deposed", id, &hexadecimal(session)])
     }
@@ -158,6 +158,7 @@ impl Keys {
         if *name != self.name {
             return None;
         }
+
         Some(match rest {
             ["term", "now"] => KeyRole::Now,
             ["term", "leader", epoch] => KeyRole::Leader(epoch.parse().ok()?),
@@ -167,7 +168,9 @@ impl Keys {
             }
             ["handover"] => KeyRole::Handover,
             ["transfer", id] => KeyRole::Transfer((*id).to_owned()),
-            ["timer", word] => KeyRole::Timer(Timer::ALL.into_iter().find(|timer| timer.word() == *word)?),
+            ["timer", segment] => {
+                KeyRole::Timer(Timer::ALL.into_iter().find(|timer| timer.word() == *segment)?)
+            }
             ["settling"] => KeyRole::Settling,
             _ => return None,
         })
@@ -202,10 +205,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_is_known_again() {
+    fn keys_parse_back_to_their_roles() {
         let keys = Keys::new(Root::server(), "db/main");
         let candidate = KeyRole::Candidate { id: "n/1".into(), session: -7 };
-        for (key, place) in [
+
+        for (key, role) in [
             (keys.now(), KeyRole::Now),
             (keys.leader(12), KeyRole::Leader(12)),
             (keys.past(3), KeyRole::Past(3)),
@@ -215,10 +219,11 @@ mod tests {
             (keys.timer(Timer::Deadline), KeyRole::Timer(Timer::Deadline)),
             (keys.settling(), KeyRole::Settling),
         ] {
-            assert_eq!(keys.role(&key), Some(place));
+            assert_eq!(keys.role(&key), Some(role));
             let (from, to) = keys.all();
             assert!((from..to).contains(&key));
         }
+
         assert_eq!(keys.role(&Keys::new(Root::server(), "db").now()), None);
         assert_eq!(keys.role(&keys.policy()), None);
     }

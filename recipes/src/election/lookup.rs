@@ -27,6 +27,7 @@ impl<P: Primitives> Elections<P> {
         wellformed::name(&request.name)?;
         let keys = self.keys(&request.name);
         let state = self.read(&keys).await?;
+
         let leading = state.leading();
         let mut response = ElectionLeaderResponse {
             header: header(state.revision),
@@ -36,6 +37,7 @@ impl<P: Primitives> Elections<P> {
             pause: pause(&state).into(),
             ..ElectionLeaderResponse::default()
         };
+
         if let (Some(term), Some(_)) = (&mut response.term, state.lost()) {
             term.set_end(End::SessionExpired);
         }
@@ -52,16 +54,19 @@ impl<P: Primitives> Elections<P> {
         wellformed::name(&request.name)?;
         let keys = self.keys(&request.name);
         let state = self.read(&keys).await?;
+
         let limit = if request.limit <= 0 { HISTORY_PAGE } else { request.limit.min(HISTORY_PAGE_MAX) };
         let before = if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch };
         let before = before.min(state.epoch() + 1);
+
         // An ended term is among the past ones. Only a running one must be added.
         let running = state.last.filter(|last| last.value.end() == End::Running && last.value.epoch < before);
         let until = running.as_ref().map_or(before, |last| last.value.epoch);
         let mut terms: Vec<ElectionTerm> = running.map(|last| last.value).into_iter().collect();
-        let wanted = limit - i64::try_from(terms.len()).unwrap_or(limit);
+
+        let remaining = limit - i64::try_from(terms.len()).unwrap_or(limit);
         // Epochs are consecutive; only the oldest may be missing.
-        let from = (until - wanted).max(0);
+        let from = (until - remaining).max(0);
         let range = RangeRequest {
             key: keys.past(from).into(),
             range_end: keys.past(until).into(),
@@ -76,6 +81,7 @@ impl<P: Primitives> Elections<P> {
             ..RangeRequest::default()
         };
         let response = self.primitives.txn(asked::read([range, older])).await?;
+
         let mut ranges = asked::ranges(response);
         let past = ranges.next().unwrap_or_default().kvs;
         for kv in past.iter().rev() {
@@ -88,6 +94,7 @@ impl<P: Primitives> Elections<P> {
     pub async fn policy(&self, request: &ElectionPolicyRequest) -> Result<ElectionPolicyResponse, Error> {
         wellformed::name(&request.name)?;
         let keys = self.keys(&request.name);
+
         if let Some(policy) = &request.set {
             wellformed::policy(policy)?;
             let txn =
@@ -95,6 +102,7 @@ impl<P: Primitives> Elections<P> {
             self.put_again(txn).await?;
             self.help(&keys).await?;
         }
+
         let state = self.read(&keys).await?;
         Ok(ElectionPolicyResponse { header: header(state.revision), policy: Some(state.policy.to_message()) })
     }
@@ -105,25 +113,29 @@ impl<P: Primitives> Elections<P> {
             1..ELECTIONS_PAGE_MAX => request.limit,
             _ => ELECTIONS_PAGE_MAX,
         };
+
         let (first, to) = self.root.below(&["elections"]);
         let mut from = first.max(self.root.key(&["elections", &request.prefix]));
         if !request.after.is_empty() {
-            let mut behind = self.root.key(&["elections", &request.after]);
-            behind.push(0);
-            from = from.max(behind);
+            let mut after_key = self.root.key(&["elections", &request.after]);
+            after_key.push(0);
+            from = from.max(after_key);
         }
+
         let range = RangeRequest { limit: limit + 1, keys_only: true, ..asked::range((from, to)) };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
+
         let mut names: Vec<String> = response
             .kvs
             .iter()
             .filter_map(|kv| self.root.segments(&kv.key)?.into_iter().nth(1))
             .take_while(|name| name.starts_with(&request.prefix))
             .collect();
-        let page = usize::try_from(limit).unwrap_or(names.len());
-        let more = names.len() > page;
-        names.truncate(page);
+        let page_size = usize::try_from(limit).unwrap_or(names.len());
+        let more = names.len() > page_size;
+        names.truncate(page_size);
+
         let elections = self.summaries(names, revision).await?;
         Ok(ListElectionsResponse { header: header(revision), elections, more })
     }
@@ -132,20 +144,22 @@ impl<P: Primitives> Elections<P> {
         if names.is_empty() {
             return Ok(Vec::new());
         }
+
         let ranges = names.iter().flat_map(|name| {
             let keys = self.keys(name);
-            let counted = RangeRequest { count_only: true, ..asked::range(keys.candidates()) };
-            [asked::key(keys.now()), asked::range(keys.leaders()), counted]
+            let candidate_count = RangeRequest { count_only: true, ..asked::range(keys.candidates()) };
+            [asked::key(keys.now()), asked::range(keys.leaders()), candidate_count]
                 .map(|range| RangeRequest { revision, ..range })
         });
         let response = self.primitives.txn(asked::read(ranges)).await?;
+
         let mut ranges = asked::ranges(response);
         let mut elections = Vec::with_capacity(names.len());
         for name in names {
-            let now = ranges.next().unwrap_or_default();
+            let latest = ranges.next().unwrap_or_default();
             let leaders = ranges.next().unwrap_or_default();
             let candidates = ranges.next().unwrap_or_default().count;
-            let term = now.kvs.first().map(state::term).transpose()?.map(|term| term.value);
+            let term = latest.kvs.first().map(state::term).transpose()?.map(|term| term.value);
             elections.push(Election { name, vacant: leaders.kvs.is_empty(), term, candidates });
         }
         Ok(elections)
@@ -156,7 +170,7 @@ impl<P: Primitives> Elections<P> {
         for _ in 0..UNKNOWN_MAX {
             match self.primitives.txn(txn.clone()).await {
                 Err(Failure::Unknown(_)) => {}
-                answer => return answer.map(|_| ()),
+                result => return result.map(|_| ()),
             }
         }
         self.primitives.txn(txn).await.map(|_| ())
@@ -177,6 +191,7 @@ fn pause(state: &State) -> Pause {
     {
         return Pause::LockDelay;
     }
+
     match (state.best(), state.runs(Timer::Settle)) {
         (None, _) => Pause::NoCandidate,
         (Some(_), true) => Pause::Settle,

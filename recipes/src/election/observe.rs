@@ -1,5 +1,5 @@
 //! Reports terms to observers: every start and end exactly once and in order, published values,
-//! vacancies, and a gap for terms that are no longer on record. The fold is pure and handles
+//! vacancies, and a gap for terms that are no longer on record. The tracker is pure and handles
 //! records and changes alike. It is fed by one watch that candidates do not trigger.
 
 use std::collections::VecDeque;
@@ -56,6 +56,7 @@ impl<P: Primitives> Elections<P> {
             ready: VecDeque::new(),
             revision: 0,
         };
+
         observation.catch_up().await?;
         Ok(observation)
     }
@@ -70,9 +71,10 @@ impl<P: Primitives> Observation<P> {
     /// Returns the next event and its revision. Cancel-safe.
     pub async fn next(&mut self) -> Result<(i64, Event), Failure> {
         loop {
-            if let Some(told) = self.ready.pop_front() {
-                return Ok(told);
+            if let Some(event) = self.ready.pop_front() {
+                return Ok(event);
             }
+
             let Some(changes) = &mut self.changes else {
                 self.catch_up().await?;
                 continue;
@@ -80,8 +82,8 @@ impl<P: Primitives> Observation<P> {
             match changes.next().await {
                 Ok(change) => {
                     self.revision = change.revision;
-                    let told = self.fold.change(&self.keys, &change)?;
-                    self.ready.extend(told.into_iter().map(|event| (change.revision, event)));
+                    let events = self.fold.change(&self.keys, &change)?;
+                    self.ready.extend(events.into_iter().map(|event| (change.revision, event)));
                 }
                 Err(Failure::Compacted { .. }) => self.changes = None,
                 Err(failure) => return Err(failure),
@@ -93,24 +95,26 @@ impl<P: Primitives> Observation<P> {
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let primitives = &self.elections.primitives;
         loop {
-            let present = asked::read([asked::key(self.keys.now()), asked::range(self.keys.leaders())]);
-            let response = primitives.txn(present).await?;
+            let txn = asked::read([asked::key(self.keys.now()), asked::range(self.keys.leaders())]);
+            let response = primitives.txn(txn).await?;
             let revision = asked::revision(&response);
             let mut ranges = asked::ranges(response);
-            let now = ranges.next().unwrap_or_default();
-            let now = now.kvs.first().map(state::term).transpose()?.map(|term| term.value);
-            let led = ranges.next().is_some_and(|leaders| !leaders.kvs.is_empty());
-            let from = self.fold.wants(now.as_ref());
+            let latest = ranges.next().unwrap_or_default();
+            let latest = latest.kvs.first().map(state::term).transpose()?.map(|term| term.value);
+            let has_leader = ranges.next().is_some_and(|leaders| !leaders.kvs.is_empty());
+
+            let from = self.fold.wants(latest.as_ref());
             let past = match self.past(from, revision).await {
                 // The records were compacted while being read. Read the current ones.
                 Err(Failure::Compacted { .. }) => continue,
                 past => past?,
             };
+
             let (from, to) = self.keys.terms();
             self.changes = Some(primitives.watch(from, to, revision + 1).await?);
             self.revision = revision;
-            let told = self.fold.replay(&past, now.as_ref(), led);
-            self.ready.extend(told.into_iter().map(|event| (revision, event)));
+            let events = self.fold.replay(&past, latest.as_ref(), has_leader);
+            self.ready.extend(events.into_iter().map(|event| (revision, event)));
             return Ok(());
         }
     }
@@ -120,12 +124,14 @@ impl<P: Primitives> Observation<P> {
         let mut terms = Vec::new();
         let (_, to) = self.keys.pasts();
         let mut from = self.keys.past(from.max(0));
+
         loop {
             let range = RangeRequest { revision, limit: PAGE, ..asked::range((from, to.clone())) };
             let page = self.elections.primitives.range(range).await?;
             for kv in &page.kvs {
                 terms.push(state::past(kv)?);
             }
+
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(terms) };
             from = last.key.to_vec();
             from.push(0);
@@ -134,16 +140,16 @@ impl<P: Primitives> Observation<P> {
 }
 
 impl Fold {
-    /// Starts a fold at epoch `epoch`; 0: with the current term.
+    /// Starts a tracker at epoch `epoch`; 0: with the current term.
     pub(super) fn wanting(epoch: i64) -> Fold {
         Fold { epoch: (epoch - 1).max(0), from_now: epoch <= 0, ..Fold::default() }
     }
 
     /// Returns the first epoch whose record is still to be reported.
-    fn wants(&self, now: Option<&ElectionTerm>) -> i64 {
-        match (&self.running, self.from_now, now) {
+    fn wants(&self, latest: Option<&ElectionTerm>) -> i64 {
+        match (&self.running, self.from_now, latest) {
             (Some(_), ..) => self.epoch,
-            (None, true, Some(now)) => now.epoch,
+            (None, true, Some(latest)) => latest.epoch,
             (None, ..) => self.epoch + 1,
         }
     }
@@ -153,110 +159,122 @@ impl Fold {
     pub(super) fn replay(
         &mut self,
         past: &[ElectionTerm],
-        now: Option<&ElectionTerm>,
-        led: bool,
+        latest: Option<&ElectionTerm>,
+        has_leader: bool,
     ) -> Vec<Event> {
-        let mut told = Vec::new();
-        let first = !self.told_anything;
-        let present = now.map_or(0, |now| now.epoch);
+        let mut events = Vec::new();
+        let is_first = !self.told_anything;
+        let latest_epoch = latest.map_or(0, |latest| latest.epoch);
+
         if std::mem::take(&mut self.from_now) {
             // For an observer that starts during a vacancy, report the vacancy and not the previous
             // term.
-            self.epoch = if led { present - 1 } else { present };
+            self.epoch = if has_leader { latest_epoch - 1 } else { latest_epoch };
         }
-        for (at, term) in past.iter().enumerate() {
-            self.start(term, &mut told);
-            let next = past.get(at + 1).map(|next| next.token);
-            let next = next.or_else(|| now.filter(|now| now.epoch == term.epoch + 1).map(|now| now.token));
-            if self.end(term, &mut told)
-                && (term.end() == End::SessionExpired || next != Some(term.end_revision))
-            {
-                told.push(Event::Vacant(Vacant { epoch: term.epoch }));
+
+        for (index, term) in past.iter().enumerate() {
+            self.start(term, &mut events);
+            let next_token = past.get(index + 1).map(|next| next.token);
+            let next_token = next_token.or_else(|| {
+                latest.filter(|latest| latest.epoch == term.epoch + 1).map(|latest| latest.token)
+            });
+            let left_vacancy = term.end() == End::SessionExpired || next_token != Some(term.end_revision);
+            if self.end(term, &mut events) && left_vacancy {
+                events.push(Event::Vacant(Vacant { epoch: term.epoch }));
             }
         }
-        if let Some(now) = now.filter(|now| now.end() == End::Running) {
-            self.start(now, &mut told);
-            self.proclaim(now, &mut told);
-            if !led && self.end(&lost(now), &mut told) {
-                told.push(Event::Vacant(Vacant { epoch: now.epoch }));
+
+        if let Some(latest) = latest.filter(|latest| latest.end() == End::Running) {
+            self.start(latest, &mut events);
+            self.proclaim(latest, &mut events);
+            if !has_leader && self.end(&lost(latest), &mut events) {
+                events.push(Event::Vacant(Vacant { epoch: latest.epoch }));
             }
         }
-        if first && told.is_empty() && !led && present == self.epoch {
-            told.push(Event::Vacant(Vacant { epoch: present }));
+
+        // A new observer of a vacant election always receives an initial event.
+        if is_first && events.is_empty() && !has_leader && latest_epoch == self.epoch {
+            events.push(Event::Vacant(Vacant { epoch: latest_epoch }));
         }
         self.told_anything = true;
-        told
+        events
     }
 
     pub(super) fn change(&mut self, keys: &Keys, change: &Change) -> Result<Vec<Event>, Failure> {
         let mut record = None;
-        let mut now = None;
-        let mut gone = None;
-        for (place, put) in places(keys, change) {
-            match (place, put) {
+        let mut latest = None;
+        let mut deleted_epoch = None;
+        for (role, put) in places(keys, change) {
+            match (role, put) {
                 (KeyRole::Past(_), Some(kv)) => record = Some(state::past(kv)?),
-                (KeyRole::Now, Some(kv)) => now = Some(state::term(kv)?.value),
-                (KeyRole::Leader(epoch), None) => gone = Some(epoch),
+                (KeyRole::Now, Some(kv)) => latest = Some(state::term(kv)?.value),
+                (KeyRole::Leader(epoch), None) => deleted_epoch = Some(epoch),
                 _ => {}
             }
         }
-        let mut told = Vec::new();
+
+        let mut events = Vec::new();
         // A leader that resigned leaves a record in the same transaction. Without one, its session
         // was lost.
         let mut ended = false;
-        if gone.is_some() && gone == self.running.as_ref().map(|term| term.epoch) {
+        if deleted_epoch.is_some() && deleted_epoch == self.running.as_ref().map(|term| term.epoch) {
             let record = record.or_else(|| self.running.as_ref().map(lost));
-            ended = record.is_some_and(|record| self.end(&record, &mut told));
+            ended = record.is_some_and(|record| self.end(&record, &mut events));
         }
-        let started = now.filter(|now| now.end() == End::Running);
-        let begun = started.as_ref().is_some_and(|term| self.start(term, &mut told));
+
+        let started = latest.filter(|latest| latest.end() == End::Running);
+        let is_new_term = started.as_ref().is_some_and(|term| self.start(term, &mut events));
         if let Some(term) = &started {
-            self.proclaim(term, &mut told);
+            self.proclaim(term, &mut events);
         }
-        if ended && !begun {
-            told.push(Event::Vacant(Vacant { epoch: self.epoch }));
+
+        if ended && !is_new_term {
+            events.push(Event::Vacant(Vacant { epoch: self.epoch }));
         }
-        Ok(told)
+        Ok(events)
     }
 
     /// Reports the start of a term. Returns whether it was new.
-    fn start(&mut self, term: &ElectionTerm, told: &mut Vec<Event>) -> bool {
+    fn start(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
         if term.epoch <= self.epoch {
             return false;
         }
+
         // If the previous term's end was missed, it is part of the gap.
-        let missed = if self.running.is_some() { self.epoch } else { self.epoch + 1 };
-        if missed < term.epoch {
-            told.push(Event::Gap(Gap { from: missed, to: term.epoch - 1 }));
+        let first_missed = if self.running.is_some() { self.epoch } else { self.epoch + 1 };
+        if first_missed < term.epoch {
+            events.push(Event::Gap(Gap { from: first_missed, to: term.epoch - 1 }));
         }
+
         self.epoch = term.epoch;
         let started = ElectionTerm { end: End::Running.into(), end_revision: 0, ..term.clone() };
         let started = ElectionTerm { note: String::new(), transfer_id: String::new(), ..started };
         self.running = Some(started.clone());
-        told.push(Event::Started(started));
+        events.push(Event::Started(started));
         true
     }
 
     /// Reports the end of a term. Returns whether it was new.
-    fn end(&mut self, term: &ElectionTerm, told: &mut Vec<Event>) -> bool {
+    fn end(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
         if self.running.as_ref().is_none_or(|running| running.epoch != term.epoch) {
             return false;
         }
         self.running = None;
-        told.push(Event::Ended(term.clone()));
+        events.push(Event::Ended(term.clone()));
         true
     }
 
-    fn proclaim(&mut self, term: &ElectionTerm, told: &mut Vec<Event>) {
+    fn proclaim(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) {
         let Some(running) = self.running.as_mut().filter(|running| running.epoch == term.epoch) else {
             return;
         };
         if term.seq <= running.seq {
             return;
         }
+
         running.seq = term.seq;
         running.value.clone_from(&term.value);
-        told.push(Event::Proclaimed(Proclaimed {
+        events.push(Event::Proclaimed(Proclaimed {
             epoch: term.epoch,
             seq: term.seq,
             value: term.value.clone(),

@@ -1,5 +1,5 @@
-//! The rules of an election as pure functions from its state to a transition or an answer: who
-//! leads next, when nobody may, and what resigning, deposing and switching over do.
+//! The rules of an election as pure functions from its state to a transition or an outcome. They
+//! cover succession, pauses, resignation, deposition and switchover.
 
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::revocation::Cause;
@@ -13,7 +13,7 @@ use super::keys::Timer;
 use super::state::{DEADLINE_S, State, StoredValue};
 use super::transition::{Ending, Start, Switch, Transition};
 
-/// Result of a rule: an answer, or a transition with the answer to give once it has succeeded.
+/// Result of a rule: an outcome, or a transition with the outcome to return once it has succeeded.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Verdict<T> {
     Say(T),
@@ -51,41 +51,46 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     if state.current(request.token).is_none() {
         return Verdict::Say(Departure::NotCurrent);
     }
-    let switch = state.handover.as_ref().map(|handover| &handover.value);
-    let named = !request.successor_id.is_empty();
-    let chosen = match switch {
-        _ if named => state.named(&request.successor_id, request.successor_session_id),
-        Some(_) => state.target(),
-        None => state.best(),
+
+    let handover = state.handover.as_ref().map(|handover| &handover.value);
+    let names_successor = !request.successor_id.is_empty();
+    let designated = if names_successor {
+        state.named(&request.successor_id, request.successor_session_id)
+    } else {
+        state.target()
     };
-    let is_target = chosen.is_some() && same(chosen, state.target());
-    // A leader that closes its session must go, even if the successor is missing.
-    if chosen.is_none() && (named || switch.is_some()) && !request.closing {
-        let aimed = switch.is_some() && state.target().is_none();
-        let give_up = Transition { handover: Some(given_up(Reason::TargetGone)), ..Transition::default() };
-        return if aimed {
-            Verdict::Do(Box::new(give_up), Departure::NoSuchSuccessor)
-        } else {
-            Verdict::Say(Departure::NoSuchSuccessor)
-        };
+
+    // A missing successor keeps the leader in office, unless it is closing its session.
+    if designated.is_none() && (names_successor || handover.is_some()) && !request.closing {
+        if handover.is_some() && state.target().is_none() {
+            return Verdict::Do(Box::new(giving_up(Reason::TargetGone)), Departure::NoSuchSuccessor);
+        }
+        return Verdict::Say(Departure::NoSuchSuccessor);
     }
-    let by_order = chosen.is_none() || (!named && switch.is_none());
-    let chosen = chosen.or_else(|| state.best());
-    let end = match (request.closing, chosen.is_some() && !by_order) {
-        (true, _) => End::Closed,
-        (false, true) => End::Transferred,
-        (false, false) => End::Resigned,
+
+    let end = if request.closing {
+        End::Closed
+    } else if designated.is_some() {
+        End::Transferred
+    } else {
+        End::Resigned
     };
-    let transfer_id = switch.filter(|_| is_target).map_or("", |switch| &switch.transfer_id);
-    let handover = switch.map(|_| match is_target {
-        true => Switch::Ends(Phase::Committed, Reason::None),
-        false => given_up(if state.target().is_none() { Reason::TargetGone } else { Reason::Superseded }),
-    });
-    let ending = Ending { end, note: request.note.clone(), transfer_id: transfer_id.to_owned() };
-    let mut transition = starting(state, chosen, by_order);
-    transition.end = Some(ending);
-    transition.handover = handover;
-    transition.stand_again = request.stand_again && !request.closing;
+
+    // A switchover in progress succeeds only if its target is the successor.
+    let is_target = designated.is_some() && same(designated, state.target());
+    let transfer_id = handover.filter(|_| is_target).map_or("", |handover| &handover.transfer_id);
+    let handover_end = match state.target() {
+        Some(_) if is_target => Switch::Ends(Phase::Committed, Reason::None),
+        Some(_) => given_up(Reason::Superseded),
+        None => given_up(Reason::TargetGone),
+    };
+
+    let transition = Transition {
+        end: Some(Ending { end, note: request.note.clone(), transfer_id: transfer_id.to_owned() }),
+        handover: handover.map(|_| handover_end),
+        stand_again: request.stand_again && !request.closing,
+        ..starting(state, designated)
+    };
     Verdict::Do(Box::new(transition), Departure::Gone)
 }
 
@@ -116,29 +121,33 @@ pub(super) fn kill(state: &State, token: i64, ended: &Ended) -> Verdict<()> {
 
 /// Starts a switchover to a candidate, for an operator.
 pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<Switching> {
-    let this = |handover: &Handover| handover.transfer_id == request.transfer_id;
-    let ended = |it: &&StoredValue<EndedTransfer>| it.value.handover.as_ref().is_some_and(this);
-    if let Some(ended) = state.transfers.iter().find(ended) {
+    // A repeated request returns the state of its switchover.
+    let has_same_id = |handover: &Handover| handover.transfer_id == request.transfer_id;
+    let is_requested =
+        |stored: &&StoredValue<EndedTransfer>| stored.value.handover.as_ref().is_some_and(has_same_id);
+    if let Some(ended) = state.transfers.iter().find(is_requested) {
         return Verdict::Say(Switching::Over(ended.value.clone()));
     }
     match &state.handover {
-        Some(handover) if this(&handover.value) => {
+        Some(handover) if has_same_id(&handover.value) => {
             return Verdict::Say(Switching::Under(handover.value.clone()));
         }
         // An operator's switchover replaces a preemption, but not another operator's.
         Some(handover) if !handover.value.preemption => return Verdict::Say(Switching::No(Reason::Busy)),
         Some(_) | None => {}
     }
+
     let Some(term) = state.leading() else { return Verdict::Say(Switching::No(Reason::NoLeader)) };
     let id = &request.to_candidate_id;
     let session = request.to_session_id;
-    let leads = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);
-    if term.leader.as_ref().is_some_and(leads) {
+    let is_target = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);
+    if term.leader.as_ref().is_some_and(is_target) {
         return Verdict::Say(Switching::Leads(term.clone()));
     }
     let Some(target) = state.named(id, session) else {
         return Verdict::Say(Switching::No(Reason::TargetGone));
     };
+
     let deadline_s = if request.deadline_s == 0 { DEADLINE_S } else { request.deadline_s };
     let handover = Handover {
         transfer_id: request.transfer_id.clone(),
@@ -165,14 +174,14 @@ fn due_under(state: &State, term: &ElectionTerm) -> Option<Transition> {
     if state.runs(Timer::Deadline) {
         return None;
     }
-    Some(if handover.force {
-        let note =
-            format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
-        let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone() };
-        deposing(state, ending, &handover.requested_by, handover.skip_delay)
-    } else {
-        giving_up(Reason::Deadline)
-    })
+
+    // The deadline has passed.
+    if !handover.force {
+        return Some(giving_up(Reason::Deadline));
+    }
+    let note = format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
+    let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone() };
+    Some(deposing(state, ending, &handover.requested_by, handover.skip_delay))
 }
 
 /// Starts a switchover to a better candidate if the policy preempts leaders and the minimum tenure
@@ -183,6 +192,7 @@ fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
     if best.value.priority <= leader.priority {
         return None;
     }
+
     Some(asking(Handover {
         // A new id for each preferred candidacy.
         transfer_id: format!("preemption-{}-{}", term.epoch, best.value.since_revision),
@@ -219,6 +229,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
     if end.is_some() && delay_s > 0 && !state.session_end.waives_delay {
         return Some(Transition { end, timers: vec![(Timer::Delay, delay_s)], ..Transition::default() });
     }
+
     let mut transition = if state.runs(Timer::Delay) { Transition::default() } else { filling(state) };
     transition.end = end;
     (transition != Transition::default()).then_some(transition)
@@ -237,6 +248,7 @@ fn filling(state: &State) -> Transition {
             return Transition::default();
         }
     }
+
     succession(state)
 }
 
@@ -266,8 +278,7 @@ fn deposing(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transi
 /// Elects the target of the switchover in progress, or else the best candidate.
 fn succession(state: &State) -> Transition {
     let target = state.target();
-    let chosen = target.or_else(|| state.best());
-    let mut transition = starting(state, chosen, target.is_none());
+    let mut transition = starting(state, target);
     transition.handover = state.handover.as_ref().map(|_| match target {
         Some(_) => Switch::Ends(Phase::Forced, Reason::None),
         None => given_up(Reason::TargetGone),
@@ -275,13 +286,14 @@ fn succession(state: &State) -> Transition {
     transition
 }
 
-/// Starts the chosen candidate's term, if one was chosen.
-fn starting(state: &State, chosen: Option<&StoredValue<Candidate>>, by_order: bool) -> Transition {
-    let Some(candidate) = chosen else { return Transition::default() };
+/// Starts the term of the designated candidate, or else of the best one, if there is any.
+fn starting(state: &State, designated: Option<&StoredValue<Candidate>>) -> Transition {
+    let Some(candidate) = designated.or_else(|| state.best()) else { return Transition::default() };
+
     let tenure_s = state.policy.min_tenure_s;
     let timers =
         if state.policy.preempts && tenure_s > 0 { vec![(Timer::Tenure, tenure_s)] } else { Vec::new() };
-    let start = Start { candidate: candidate.clone(), by_order };
+    let start = Start { candidate: candidate.clone(), by_order: designated.is_none() };
     Transition { start: Some(start), timers, ..Transition::default() }
 }
 
@@ -298,7 +310,7 @@ fn given_up(reason: Reason) -> Switch {
     Switch::Ends(Phase::Aborted, reason)
 }
 
-fn same(one: Option<&StoredValue<Candidate>>, other: Option<&StoredValue<Candidate>>) -> bool {
-    let who = |it: &StoredValue<Candidate>| (it.value.id.clone(), it.value.session_id);
-    one.map(who) == other.map(who)
+fn same(left: Option<&StoredValue<Candidate>>, right: Option<&StoredValue<Candidate>>) -> bool {
+    let identity = |stored: &StoredValue<Candidate>| (stored.value.id.clone(), stored.value.session_id);
+    left.map(identity) == right.map(identity)
 }

@@ -88,41 +88,44 @@ impl State {
     pub(super) fn of(keys: &Keys, response: TxnResponse) -> Result<State, Failure> {
         let mut state = State { revision: asked::revision(&response), ..State::default() };
         let mut policy = None;
-        let mut leading = None;
+        let mut leader_epoch = None;
+
         for kv in asked::ranges(response).flat_map(|range| range.kvs) {
             if kv.key == keys.policy() {
                 policy = Some(decode::<ElectionPolicy>(&kv)?);
                 continue;
             }
             match keys.role(&kv.key) {
-                Some(KeyRole::Leader(epoch)) => leading = Some(epoch),
-                Some(place) => state.take(place, &kv)?,
+                Some(KeyRole::Leader(epoch)) => leader_epoch = Some(epoch),
+                Some(role) => state.take(role, &kv)?,
                 None => {}
             }
         }
+
         state.policy = Policy::of(policy);
-        state.led = leading.is_some() && leading == state.last.as_ref().map(|last| last.value.epoch);
+        state.led =
+            leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch);
         state.candidates.sort_by_key(|candidate| order(&candidate.value));
         state.transfers.sort_by_key(|transfer| transfer.changed);
         Ok(state)
     }
 
-    fn take(&mut self, place: KeyRole, kv: &KeyValue) -> Result<(), Failure> {
-        match place {
+    fn take(&mut self, role: KeyRole, kv: &KeyValue) -> Result<(), Failure> {
+        match role {
             KeyRole::Now => self.last = Some(term(kv)?),
             KeyRole::Candidate { .. } => {
-                let mut candidate = kept::<Candidate>(kv)?;
+                let mut candidate = decode_stored::<Candidate>(kv)?;
                 candidate.value.since_revision = kv.create_revision;
                 self.candidates.push(candidate);
             }
             KeyRole::Timer(timer) => self.timers.push(timer),
-            KeyRole::Handover => self.handover = Some(kept(kv)?),
+            KeyRole::Handover => self.handover = Some(decode_stored(kv)?),
             KeyRole::Settling => {
                 let epoch = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
                 let value = epoch.ok_or_else(|| not_ours(kv))?;
                 self.settling = Some(StoredValue { value, changed: kv.mod_revision });
             }
-            KeyRole::Transfer(_) => self.transfers.push(kept(kv)?),
+            KeyRole::Transfer(_) => self.transfers.push(decode_stored(kv)?),
             KeyRole::Leader(_) | KeyRole::Past(_) => {}
         }
         Ok(())
@@ -168,7 +171,7 @@ impl State {
     pub(super) fn standing(&self, id: &str, session: i64) -> Option<&Candidate> {
         match self.led_by(id, session) {
             Some(term) => term.leader.as_ref(),
-            None => self.position(id, session).map(|at| &self.candidates[at].value),
+            None => self.position(id, session).map(|index| &self.candidates[index].value),
         }
     }
 
@@ -178,7 +181,9 @@ impl State {
 
     /// Returns the candidate's index in the order of election.
     pub(super) fn position(&self, id: &str, session: i64) -> Option<usize> {
-        self.candidates.iter().position(|it| it.value.id == id && it.value.session_id == session)
+        self.candidates
+            .iter()
+            .position(|candidate| candidate.value.id == id && candidate.value.session_id == session)
     }
 
     /// Returns the first eligible candidate.
@@ -188,9 +193,11 @@ impl State {
 
     /// Returns the first eligible candidate with this id and, unless it is 0, this session.
     pub(super) fn named(&self, id: &str, session: i64) -> Option<&StoredValue<Candidate>> {
-        self.candidates.iter().find(|candidate| {
-            let it = &candidate.value;
-            it.id == id && (session == 0 || it.session_id == session) && self.policy.admits(it)
+        self.candidates.iter().find(|stored| {
+            let candidate = &stored.value;
+            candidate.id == id
+                && (session == 0 || candidate.session_id == session)
+                && self.policy.admits(candidate)
         })
     }
 
@@ -203,7 +210,7 @@ impl State {
     /// Returns whether the settling period after the latest term has started with an eligible
     /// candidate that is still there.
     pub(super) fn settled(&self) -> bool {
-        let Some(settling) = self.settling.as_ref().filter(|it| it.value == self.epoch()) else {
+        let Some(settling) = self.settling.as_ref().filter(|stored| stored.value == self.epoch()) else {
             return false;
         };
         self.candidates.iter().any(|candidate| {
@@ -214,17 +221,18 @@ impl State {
 
 impl Policy {
     pub(super) fn of(policy: Option<ElectionPolicy>) -> Policy {
-        let kept = policy.is_some();
+        let is_stored = policy.is_some();
         let policy = policy.unwrap_or_default();
-        let or = |given: i64, otherwise: i64| if given == 0 { otherwise } else { given };
+        let or_default = |value: i64, fallback: i64| if value == 0 { fallback } else { value };
+
         Policy {
-            kept,
+            kept: is_stored,
             settle_s: policy.settle_s,
             lock_delay_s: policy.lock_delay_s,
             min_tenure_s: policy.min_tenure_s,
             preempts: policy.preemption() == Preemption::Graceful,
-            grace_s: or(policy.preemption_grace_s, DEADLINE_S),
-            history_terms: or(policy.history_terms, HISTORY_TERMS),
+            grace_s: or_default(policy.preemption_grace_s, DEADLINE_S),
+            history_terms: or_default(policy.history_terms, HISTORY_TERMS),
             required_labels: policy.required_labels,
         }
     }
@@ -258,7 +266,7 @@ fn order(candidate: &Candidate) -> (Reverse<i32>, Reverse<i64>, i64) {
 /// Decodes a term. Its first write cannot contain its own revision, so until the key is written
 /// again, the key's revision is the token.
 pub(super) fn term(kv: &KeyValue) -> Result<StoredValue<ElectionTerm>, Failure> {
-    let mut term = kept::<ElectionTerm>(kv)?;
+    let mut term = decode_stored::<ElectionTerm>(kv)?;
     if term.value.token == 0 {
         term.value.token = kv.mod_revision;
     }
@@ -272,7 +280,7 @@ pub(super) fn past(kv: &KeyValue) -> Result<ElectionTerm, Failure> {
     Ok(term)
 }
 
-pub(super) fn kept<T: Message + Default>(kv: &KeyValue) -> Result<StoredValue<T>, Failure> {
+pub(super) fn decode_stored<T: Message + Default>(kv: &KeyValue) -> Result<StoredValue<T>, Failure> {
     Ok(StoredValue { value: decode(kv)?, changed: kv.mod_revision })
 }
 
@@ -282,5 +290,7 @@ pub(super) fn decode<T: Message + Default>(kv: &KeyValue) -> Result<T, Failure> 
 
 fn not_ours(kv: &KeyValue) -> Failure {
     let key = String::from_utf8_lossy(&kv.key);
-    Failure::Invalid(format!("key {key:?} was not written by an election; delete it and elect anew"))
+    Failure::Invalid(format!(
+        "key {key:?} does not contain valid election data; delete it and campaign again"
+    ))
 }

@@ -2,9 +2,9 @@
 //! They have no effect if the term has ended, and say so.
 
 use tenure_proto::etcdserverpb::{RangeRequest, TxnRequest};
-use tenure_proto::tenure::v1::depose_response::Outcome as Deposed;
-use tenure_proto::tenure::v1::election_proclaim_response::Outcome as Proclaimed;
-use tenure_proto::tenure::v1::election_resign_response::Outcome as Resigned;
+use tenure_proto::tenure::v1::depose_response::Outcome as DeposeOutcome;
+use tenure_proto::tenure::v1::election_proclaim_response::Outcome as ProclaimOutcome;
+use tenure_proto::tenure::v1::election_resign_response::Outcome as ResignOutcome;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{
     DeposeRequest, DeposeResponse, ElectionProclaimRequest, ElectionProclaimResponse, ElectionResignRequest,
@@ -15,6 +15,7 @@ use super::keys::{Keys, Timer};
 use super::rules::{self, Departure};
 use super::wellformed;
 use super::{Decided, Elections, Tries, asked, header, state};
+use crate::attempt::Attempt;
 use crate::check;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
@@ -28,32 +29,38 @@ impl<P: Primitives> Elections<P> {
     ) -> Result<ElectionProclaimResponse, Error> {
         wellformed::proclaim(request)?;
         let keys = self.keys(&request.name);
-        let mut tries = Tries::default();
+
+        let mut attempts = Tries::default();
         loop {
             let state = self.read(&keys).await?;
-            let answer = |outcome: Proclaimed, revision| {
+            let respond = |outcome: ProclaimOutcome, revision| {
                 Ok(ElectionProclaimResponse { header: header(revision), outcome: outcome.into() })
             };
+
             let (Some(term), Some(last)) = (state.current(request.token), &state.last) else {
-                return answer(Proclaimed::NotCurrent, state.revision);
+                return respond(ProclaimOutcome::NotCurrent, state.revision);
             };
             if term.seq >= request.seq {
-                let outcome = if tries.unknown > 0 { Proclaimed::Proclaimed } else { Proclaimed::Superseded };
-                return answer(outcome, state.revision);
+                let outcome = if attempts.unknown > 0 {
+                    ProclaimOutcome::Proclaimed
+                } else {
+                    ProclaimOutcome::Superseded
+                };
+                return respond(outcome, state.revision);
             }
-            let said = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
+
+            let updated = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
             let txn = TxnRequest {
                 compare: vec![
                     asked::changed(keys.now(), last.changed),
                     asked::created(keys.leader(term.epoch), term.token),
                 ],
-                success: vec![asked::put(keys.now(), &said, 0)],
+                success: vec![asked::put(keys.now(), &updated, 0)],
                 failure: Vec::new(),
             };
-            let tried = self.primitives.txn(txn).await;
-            let tried = tried.map(|response| response.succeeded.then(|| asked::revision(&response)));
-            if let Some(revision) = tries.count(&keys, tried)? {
-                return answer(Proclaimed::Proclaimed, revision);
+            let result = self.commit(txn).await;
+            if let Attempt::Done(revision) = attempts.count(&keys, result)? {
+                return respond(ProclaimOutcome::Proclaimed, revision);
             }
         }
     }
@@ -64,19 +71,22 @@ impl<P: Primitives> Elections<P> {
         wellformed::resign(request)?;
         let keys = self.keys(&request.name);
         let rule = |state: &state::State| rules::resign(state, request);
-        let Decided { answer, revision, done, next } = self.decide(&keys, rule).await?;
-        let (outcome, revision) = match answer {
-            Departure::NoSuchSuccessor => (Resigned::NoSuchSuccessor, revision),
-            Departure::Gone if done => (Resigned::Resigned, revision),
+        let Decided { answer: departure, revision, done: committed, next } = self.decide(&keys, rule).await?;
+
+        let (outcome, revision) = match departure {
+            Departure::NoSuchSuccessor => (ResignOutcome::NoSuchSuccessor, revision),
+            Departure::Gone if committed => (ResignOutcome::Resigned, revision),
             Departure::Gone | Departure::NotCurrent => {
+                // The term had already ended, possibly by an earlier attempt of this request.
                 let (ended, revision) = self.ended(&keys, request.token).await?;
-                let own_word = [End::Resigned, End::Transferred, End::Closed];
-                match ended.filter(|term| own_word.contains(&term.end())) {
-                    Some(_) => (Resigned::Resigned, revision),
-                    None => (Resigned::NotCurrent, revision),
+                let voluntary_ends = [End::Resigned, End::Transferred, End::Closed];
+                match ended.filter(|term| voluntary_ends.contains(&term.end())) {
+                    Some(_) => (ResignOutcome::Resigned, revision),
+                    None => (ResignOutcome::NotCurrent, revision),
                 }
             }
         };
+
         Ok(ElectionResignResponse { header: header(revision), outcome: outcome.into(), next })
     }
 
@@ -85,21 +95,24 @@ impl<P: Primitives> Elections<P> {
         wellformed::name(&request.name)?;
         wellformed::token(request.token)?;
         check::note(&request.note)?;
+
         let keys = self.keys(&request.name);
         let rule =
             |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
-        let Decided { revision, done, next, .. } = self.decide(&keys, rule).await?;
+        let Decided { revision, done: committed, next, .. } = self.decide(&keys, rule).await?;
 
         let barrier = self.primitives.range(asked::key(keys.timer(Timer::Revocation))).await?.kvs;
         let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
-        if done {
-            let outcome = Deposed::Deposed.into();
+        if committed {
+            let outcome = DeposeOutcome::Deposed.into();
             return Ok(DeposeResponse { header: header(revision), outcome, next, max_wait_s });
         }
+
+        // The term had already ended, possibly by an earlier attempt of this request.
         let (ended, revision) = self.ended(&keys, request.token).await?;
         let outcome = match ended.filter(|term| term.end() == End::Deposed) {
-            Some(_) => Deposed::Deposed,
-            None => Deposed::NotCurrent,
+            Some(_) => DeposeOutcome::Deposed,
+            None => DeposeOutcome::NotCurrent,
         };
         Ok(DeposeResponse { header: header(revision), outcome: outcome.into(), next, max_wait_s })
     }
@@ -122,6 +135,7 @@ impl<P: Primitives> Elections<P> {
             ..RangeRequest::default()
         };
         let response = self.primitives.range(range).await?;
+
         let revision = response.header.map_or(0, |header| header.revision);
         let found = response.kvs.first().map(state::past).transpose()?;
         Ok((found.filter(|term| term.token == token), revision))

@@ -1,5 +1,5 @@
 //! Grants the leases of an election's periods. A lease's id is derived from its purpose, so that
-//! concurrent helpers share one lease, and a helper that crashes before its transaction leaves
+//! concurrent callers share one lease, and a caller that crashes before its transaction leaves
 //! nothing permanent behind.
 
 use super::keys::{Keys, Timer};
@@ -11,28 +11,30 @@ const IDS: u8 = 8;
 /// Maximum number of requests per id.
 const QUESTIONS: usize = 4;
 
-/// Returns a fresh lease that lasts at least `ttl_s`. `about` distinguishes uses of the same timer.
+/// Returns a fresh lease that lasts at least `ttl_s`. `purpose` distinguishes uses of the same
+/// timer.
 pub(super) async fn lease<P: Primitives>(
     primitives: &P,
     keys: &Keys,
     timer: Timer,
-    about: &str,
+    purpose: &str,
     ttl_s: i64,
 ) -> Result<i64, Failure> {
     for number in 0..IDS {
-        let lease = derived_lease(&[&keys.timer(timer), about.as_bytes(), &[number]]);
+        let lease = derived_lease(&[&keys.timer(timer), purpose.as_bytes(), &[number]]);
         if obtain(primitives, lease, ttl_s).await? {
             return Ok(lease);
         }
     }
+
     Err(Failure::contended(format!(
-        "no lease for the {} of election {:?}; ask again",
+        "cannot obtain a lease for the {} timer of election {:?}; retry",
         timer.word(),
         keys.name()
     )))
 }
 
-/// Grants the timer's lease, or renews it if another helper already granted it. Returns false if
+/// Grants the timer's lease, or renews it if another caller already granted it. Returns false if
 /// the id belongs to another lease.
 async fn obtain<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<bool, Failure> {
     for _ in 0..QUESTIONS {
@@ -41,10 +43,11 @@ async fn obtain<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result
             Err(Failure::LeaseExists | Failure::Unknown(_)) => {}
             Err(failure) => return Err(failure),
         }
-        let Some(left) = primitives.time_to_live(lease).await? else { continue };
+
+        let Some(ttl) = primitives.time_to_live(lease).await? else { continue };
         // The store may raise a TTL slightly. A very different one means that the lease has another
         // purpose.
-        if left.granted_s < ttl_s || left.granted_s > 2 * ttl_s + 60 {
+        if ttl.granted_s < ttl_s || ttl.granted_s > 2 * ttl_s + 60 {
             return Ok(false);
         }
         if primitives.keep_alive(lease).await?.is_some() {

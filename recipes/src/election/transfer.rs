@@ -34,7 +34,7 @@ impl<P: Primitives> Elections<P> {
     /// Starts a switchover, or follows the one with the same id.
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
         wellformed::transfer(request)?;
-        let mut following = TransferProgress {
+        let mut progress = TransferProgress {
             elections: self.clone(),
             keys: self.keys(&request.name),
             request: request.clone(),
@@ -44,9 +44,10 @@ impl<P: Primitives> Elections<P> {
             over: false,
             revision: 0,
         };
-        let (switching, revision) = following.switching().await?;
-        following.begin(switching, revision).await?;
-        Ok(following)
+
+        let (status, revision) = progress.switching().await?;
+        progress.begin(status, revision).await?;
+        Ok(progress)
     }
 }
 
@@ -59,12 +60,13 @@ impl<P: Primitives> TransferProgress<P> {
     /// Returns the next event, or `None` after the outcome. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<TransferEvent>, Error> {
         loop {
-            if let Some(told) = self.ready.pop_front() {
-                return Ok(Some(told));
+            if let Some(event) = self.ready.pop_front() {
+                return Ok(Some(event));
             }
             if self.over {
                 return Ok(None);
             }
+
             let Some(changes) = &mut self.changes else {
                 self.read_anew().await?;
                 continue;
@@ -83,13 +85,14 @@ impl<P: Primitives> TransferProgress<P> {
         Ok((decided.answer, decided.revision))
     }
 
-    async fn begin(&mut self, switching: Switching, revision: i64) -> Result<(), Error> {
+    async fn begin(&mut self, status: Switching, revision: i64) -> Result<(), Error> {
         self.revision = revision;
-        let event = TransferEvent { header: header(revision), ..TransferEvent::default() };
-        let told = match switching {
+        let base = TransferEvent { header: header(revision), ..TransferEvent::default() };
+
+        let event = match status {
             Switching::Under(handover) => {
                 self.watch(revision).await?;
-                TransferEvent { phase: Phase::Requested.into(), handover: Some(handover), ..event }
+                TransferEvent { phase: Phase::Requested.into(), handover: Some(handover), ..base }
             }
             Switching::Over(ended) => {
                 self.over = true;
@@ -99,14 +102,15 @@ impl<P: Primitives> TransferProgress<P> {
                 self.over = true;
                 let epoch = term.epoch;
                 let token = term.token;
-                TransferEvent { phase: Phase::Committed.into(), epoch, token, ..event }
+                TransferEvent { phase: Phase::Committed.into(), epoch, token, ..base }
             }
             Switching::No(reason) => {
                 self.over = true;
-                TransferEvent { phase: Phase::Aborted.into(), reason: reason.into(), ..event }
+                TransferEvent { phase: Phase::Aborted.into(), reason: reason.into(), ..base }
             }
         };
-        self.ready.push_back(told);
+
+        self.ready.push_back(event);
         Ok(())
     }
 
@@ -119,20 +123,24 @@ impl<P: Primitives> TransferProgress<P> {
     /// Continues after lost events from the current state, without starting a switchover.
     async fn read_anew(&mut self) -> Result<(), Error> {
         let state = self.elections.read(&self.keys).await?;
-        let this = |handover: &Handover| handover.transfer_id == self.request.transfer_id;
-        let ended = |it: &&state::StoredValue<EndedTransfer>| it.value.handover.as_ref().is_some_and(this);
+        let has_same_id = |handover: &Handover| handover.transfer_id == self.request.transfer_id;
+        let is_requested = |stored: &&state::StoredValue<EndedTransfer>| {
+            stored.value.handover.as_ref().is_some_and(has_same_id)
+        };
         self.revision = state.revision;
-        if state.handover.as_ref().is_some_and(|handover| this(&handover.value)) {
+
+        if state.handover.as_ref().is_some_and(|handover| has_same_id(&handover.value)) {
             return Ok(self.watch(state.revision).await?);
         }
-        let told = match state.transfers.iter().find(ended) {
+
+        let event = match state.transfers.iter().find(is_requested) {
             Some(ended) => self.outcome(ended.value.clone()).await?,
             // More than sixteen switchovers have ended since, so the outcome is no longer on
             // record.
             None => aborted(Reason::Superseded, state.revision),
         };
         self.over = true;
-        self.ready.push_back(told);
+        self.ready.push_back(event);
         Ok(())
     }
 
@@ -149,8 +157,8 @@ impl<P: Primitives> TransferProgress<P> {
     fn take(&mut self, change: &Change) -> Result<(), Failure> {
         self.revision = change.revision;
         let mut vacant = false;
-        for (place, put) in places(&self.keys, change) {
-            match (place, put) {
+        for (role, put) in places(&self.keys, change) {
+            match (role, put) {
                 (KeyRole::Transfer(id), Some(kv)) if id == self.request.transfer_id => {
                     self.over = true;
                     self.ready.push_back(event(state::decode(kv)?, change.revision, change.revision));
@@ -160,7 +168,9 @@ impl<P: Primitives> TransferProgress<P> {
                 _ => {}
             }
         }
-        if vacant && !std::mem::replace(&mut self.vacant, true) {
+
+        if vacant && !self.vacant {
+            self.vacant = true;
             let header = header(change.revision);
             self.ready.push_back(TransferEvent { header, phase: Phase::Vacant.into(), ..Default::default() });
         }
@@ -169,13 +179,13 @@ impl<P: Primitives> TransferProgress<P> {
 }
 
 fn event(ended: EndedTransfer, token: i64, revision: i64) -> TransferEvent {
-    let leads = matches!(ended.phase(), Phase::Committed | Phase::Forced);
+    let succeeded = matches!(ended.phase(), Phase::Committed | Phase::Forced);
     TransferEvent {
         header: header(revision),
         phase: ended.phase,
         reason: ended.reason,
-        epoch: if leads { ended.epoch } else { 0 },
-        token: if leads { token } else { 0 },
+        epoch: if succeeded { ended.epoch } else { 0 },
+        token: if succeeded { token } else { 0 },
         handover: ended.handover,
     }
 }

@@ -79,20 +79,21 @@ impl Transition {
 
     /// Identifies the use of a timer by its switchover or term.
     pub(super) fn about(&self, state: &State) -> String {
-        let switch = match &self.handover {
+        let transfer_id = match &self.handover {
             Some(Switch::Begins(handover)) => &handover.transfer_id,
             Some(Switch::Ends(..)) | None => "",
         };
-        format!("{}/{switch}", state.epoch() + i64::from(self.start.is_some()))
+        format!("{}/{transfer_id}", state.epoch() + i64::from(self.start.is_some()))
     }
 
-    /// Builds the transaction. `leases` belong to the timers, in order. Without `in_order`, a
+    /// Builds the transaction. `leases` belong to the timers, in order. Without `strict_order`, a
     /// candidate may be elected although a better one has appeared since the state was read.
-    pub(super) fn txn(&self, keys: &Keys, state: &State, leases: &[i64], in_order: bool) -> TxnRequest {
+    pub(super) fn txn(&self, keys: &Keys, state: &State, leases: &[i64], strict_order: bool) -> TxnRequest {
         let mut success = Vec::new();
         self.end_term(keys, state, &mut success);
         self.start_term(keys, state, &mut success);
         self.switch_over(keys, state, &mut success);
+
         for ((timer, _), lease) in self.timers.iter().zip(leases) {
             success.push(asked::put_text(keys.timer(*timer), &state.epoch().to_string(), *lease));
         }
@@ -105,7 +106,7 @@ impl Transition {
         success.extend(self.stopped_timers.iter().map(|timer| asked::delete(keys.timer(*timer))));
 
         let mut txn =
-            TxnRequest { compare: self.compares(keys, state, in_order), success, failure: Vec::new() };
+            TxnRequest { compare: self.compares(keys, state, strict_order), success, failure: Vec::new() };
         self.track(keys, state).append_to(&mut txn);
         txn
     }
@@ -140,15 +141,14 @@ impl Transition {
 
     /// Requires that the state which the decision depended on is unchanged. Timers need no
     /// condition: an expired one starts again only with another term or switchover.
-    fn compares(&self, keys: &Keys, state: &State, in_order: bool) -> Vec<Compare> {
-        let changed = |kept: Option<i64>| kept.unwrap_or(0);
+    fn compares(&self, keys: &Keys, state: &State, strict_order: bool) -> Vec<Compare> {
+        let term_revision = state.last.as_ref().map_or(0, |last| last.changed);
+        let handover_revision = state.handover.as_ref().map_or(0, |handover| handover.changed);
         let mut compares = vec![
-            asked::changed(keys.now(), changed(state.last.as_ref().map(|last| last.changed))),
-            asked::changed(
-                keys.handover(),
-                changed(state.handover.as_ref().map(|handover| handover.changed)),
-            ),
+            asked::changed(keys.now(), term_revision),
+            asked::changed(keys.handover(), handover_revision),
         ];
+
         // A lost leader cannot return without a new latest term.
         if let Some(term) = state.leading() {
             compares.push(asked::created(keys.leader(term.epoch), term.token));
@@ -156,13 +156,14 @@ impl Transition {
         if let Some(Start { candidate, by_order }) = &self.start {
             let Candidate { id, session_id, .. } = &candidate.value;
             compares.push(asked::changed(keys.candidate(id, *session_id), candidate.changed));
-            if *by_order && in_order {
+            if *by_order && strict_order {
                 compares.push(asked::unchanged_since(keys.candidates(), state.revision));
             }
         }
+
         if self.settling {
-            compares
-                .push(asked::changed(keys.settling(), changed(state.settling.as_ref().map(|it| it.changed))));
+            let settling_revision = state.settling.as_ref().map_or(0, |settling| settling.changed);
+            compares.push(asked::changed(keys.settling(), settling_revision));
         }
         compares.extend(self.stopped_timers.iter().map(|timer| asked::exists(keys.timer(*timer))));
         compares
@@ -170,27 +171,39 @@ impl Transition {
 
     fn end_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         let (Some(Ending { end, note, transfer_id }), Some(last)) = (&self.end, &state.last) else { return };
+
         let mut record = last.value.clone();
         record.set_end(*end);
         record.note.clone_from(note);
         record.transfer_id.clone_from(transfer_id);
         success.push(asked::put(keys.past(record.epoch), &record, 0));
+
+        // Trim the history.
         let oldest = record.epoch + 1 - state.policy.history_terms;
         if oldest > 1 {
             success.push(asked::delete_below((keys.past(0), keys.past(oldest))));
         }
+
         if self.start.is_none() {
             success.push(asked::put(keys.now(), &record, 0));
         }
         if state.led {
             success.push(asked::delete(keys.leader(record.epoch)));
         }
+
+        // An untracked leader learns of its deposition from this key.
         if let (End::Deposed, Some(leader @ Candidate { acquisition_id: 0, .. })) = (end, &record.leader) {
             success.push(asked::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
         }
-        if let (true, Some(leader)) = (self.stand_again, record.leader) {
-            let again = Candidate { seq: 0, since_revision: 0, ..leader };
-            success.push(asked::put(keys.candidate(&again.id, again.session_id), &again, again.session_id));
+        if self.stand_again
+            && let Some(leader) = record.leader
+        {
+            let candidate = Candidate { seq: 0, since_revision: 0, ..leader };
+            success.push(asked::put(
+                keys.candidate(&candidate.id, candidate.session_id),
+                &candidate,
+                candidate.session_id,
+            ));
         }
     }
 
@@ -208,6 +221,7 @@ impl Transition {
             (Some(Switch::Ends(phase, reason)), Some(handover)) => {
                 success.push(asked::delete(keys.handover()));
                 success.push(asked::delete(keys.timer(Timer::Deadline)));
+
                 let record = EndedTransfer {
                     phase: (*phase).into(),
                     reason: (*reason).into(),
@@ -215,9 +229,11 @@ impl Transition {
                     handover: Some(handover.value.clone()),
                 };
                 success.push(asked::put(keys.transfer(&handover.value.transfer_id), &record, 0));
+
+                // Trim the oldest records, except the one that was just written.
                 let surplus = (state.transfers.len() + 1).saturating_sub(TRANSFERS_KEPT);
                 for old in state.transfers.iter().take(surplus) {
-                    let id = old.value.handover.as_ref().map_or("", |it| &it.transfer_id);
+                    let id = old.value.handover.as_ref().map_or("", |old_handover| &old_handover.transfer_id);
                     if id != handover.value.transfer_id {
                         success.push(asked::delete(keys.transfer(id)));
                     }

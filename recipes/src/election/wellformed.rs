@@ -50,7 +50,7 @@ pub(super) fn proclaim(request: &ElectionProclaimRequest) -> Result<(), Refusal>
 pub(super) fn resign(request: &ElectionResignRequest) -> Result<(), Refusal> {
     name(&request.name)?;
     token(request.token)?;
-    check::optional_id("successor's", &request.successor_id)?;
+    check::optional_id("successor", &request.successor_id)?;
     check::note(&request.note)
 }
 
@@ -58,7 +58,7 @@ pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
     name(&request.name)?;
     check::id("transfer", &request.transfer_id)?;
     check::id("candidate", &request.to_candidate_id)?;
-    check::optional_id("requester's", &request.requested_by)?;
+    check::optional_id("requester", &request.requested_by)?;
     seconds("deadline_s", request.deadline_s, PAUSE_S_MAX)
 }
 
@@ -66,7 +66,8 @@ pub(super) fn token(token: i64) -> Result<(), Refusal> {
     if token > 0 {
         return Ok(());
     }
-    Err(Refusal::new(Reason::Invalid, "the call has no token; send the one that came with the election"))
+    let text = format!("token must be positive, got {token}; use the token of the leader's term");
+    Err(Refusal::new(Reason::Invalid, text))
 }
 
 pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
@@ -78,26 +79,29 @@ pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
     check::labels(&policy.required_labels)
 }
 
-fn seconds(what: &str, given: i64, max: i64) -> Result<(), Refusal> {
-    if (0..=max).contains(&given) {
+fn seconds(field: &str, value: i64, max: i64) -> Result<(), Refusal> {
+    if (0..=max).contains(&value) {
         return Ok(());
     }
-    Err(Refusal::new(Reason::Invalid, format!("{what} is 0 to {max}, not {given}")))
+    Err(Refusal::new(Reason::Invalid, format!("{field} must be between 0 and {max}, got {value}")))
 }
 
 fn seq(seq: i64) -> Result<(), Refusal> {
     if seq > 0 {
         return Ok(());
     }
-    Err(Refusal::new(Reason::Invalid, "the call has no seq; count from 1, so that a repeat changes nothing"))
+    let text =
+        format!("seq must be at least 1, got {seq}; increment it for each update so that retries are safe");
+    Err(Refusal::new(Reason::Invalid, text))
 }
 
 fn value(value: &str) -> Result<(), Refusal> {
     if value.len() <= VALUE_BYTES_MAX {
         return Ok(());
     }
+
     let text = format!(
-        "a value has at most {VALUE_BYTES_MAX} bytes, not {}; proclaim where the rest is",
+        "value must be at most {VALUE_BYTES_MAX} bytes, got {}; publish a reference to larger data",
         value.len()
     );
     Err(Refusal::new(Reason::Invalid, text))

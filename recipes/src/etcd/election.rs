@@ -29,12 +29,13 @@ pub async fn proclaim<P: Primitives>(
         success: vec![op(Request::RequestPut(put))],
         failure: Vec::new(),
     };
-    let answer = match primitives.txn(txn.clone()).await {
+
+    let response = match primitives.txn(txn.clone()).await {
         // Publishing a value twice only causes one more event.
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        answer => answer?,
+        result => result?,
     };
-    Ok(answer.succeeded.then(|| revision(&answer)))
+    Ok(response.succeeded.then(|| revision(&response)))
 }
 
 /// Returns the leader's key, if there is a leader, and the revision.
@@ -48,11 +49,12 @@ pub async fn leader<P: Primitives>(primitives: &P, name: &[u8]) -> Result<(Optio
         sort_target: SortTarget::Create.into(),
         ..RangeRequest::default()
     };
-    let answer = primitives.range(range).await?;
-    Ok((answer.kvs.into_iter().next(), answer.header.map_or(0, |header| header.revision)))
+
+    let response = primitives.range(range).await?;
+    Ok((response.kvs.into_iter().next(), response.header.map_or(0, |header| header.revision)))
 }
 
-/// Gives up the leadership or the place in the queue. Returns the revision.
+/// Gives up the leadership or the position in the queue. Returns the revision.
 pub async fn resign<P: Primitives>(
     primitives: &P,
     key: &Bytes,
@@ -89,6 +91,7 @@ impl<P: Primitives> Observer<P> {
             if let Some(leader) = self.due.pop_front() {
                 return Ok(leader);
             }
+
             let Some(changes) = &mut self.changes else {
                 self.read().await?;
                 continue;
@@ -105,10 +108,11 @@ impl<P: Primitives> Observer<P> {
         let (key, range_end) = keys(&self.name);
         let range =
             RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() };
-        let answer = self.primitives.range(range).await?;
-        let revision = answer.header.map_or(0, |header| header.revision);
+        let response = self.primitives.range(range).await?;
+        let revision = response.header.map_or(0, |header| header.revision);
+
         let changes = self.primitives.watch(key.to_vec(), range_end.to_vec(), revision + 1).await?;
-        self.due.extend(self.line.replace(answer.kvs, revision));
+        self.due.extend(self.line.replace(response.kvs, revision));
         self.changes = Some(changes);
         Ok(())
     }
@@ -127,7 +131,9 @@ impl Line {
     fn replace(&mut self, kvs: Vec<KeyValue>, revision: i64) -> Option<(KeyValue, i64)> {
         self.places.clear();
         self.by_key.clear();
-        kvs.into_iter().for_each(|kv| self.put(kv));
+        for kv in kvs {
+            self.put(kv);
+        }
         self.front(revision)
     }
 
@@ -146,8 +152,9 @@ impl Line {
 
     fn front(&mut self, revision: i64) -> Option<(KeyValue, i64)> {
         let (_, front) = self.places.first_key_value()?;
-        let now = Some((front.create_revision, front.mod_revision));
-        (std::mem::replace(&mut self.told, now) != now).then(|| (front.clone(), revision))
+        let revisions = (front.create_revision, front.mod_revision);
+        let previous = self.told.replace(revisions);
+        (previous != Some(revisions)).then(|| (front.clone(), revision))
     }
 
     fn put(&mut self, kv: KeyValue) {

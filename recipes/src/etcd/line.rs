@@ -19,7 +19,7 @@ use tenure_proto::mvccpb::event::EventType;
 use crate::guard;
 use crate::primitives::{Change, Changes, Failure, Primitives};
 
-/// A place in the queue.
+/// A waiter's position in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuePlace {
     pub name: Bytes,
@@ -30,7 +30,7 @@ pub struct QueuePlace {
     /// Created by this call. Otherwise an earlier call with the same lease created it, and may be
     /// waiting too.
     pub fresh: bool,
-    /// Revision at which the place was read.
+    /// Revision at which the position was read.
     pub revision: i64,
     /// The key directly before this one at that revision.
     before: Option<Bytes>,
@@ -57,7 +57,7 @@ pub fn keys(name: &[u8]) -> (Bytes, Bytes) {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
-/// Joins the queue at the end, unless the lease already has a place.
+/// Joins the queue at the end, unless the lease already is in it.
 pub async fn enter<P: Primitives>(
     primitives: &P,
     name: Bytes,
@@ -69,60 +69,62 @@ pub async fn enter<P: Primitives>(
     let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
     // The newest key is our own; the second newest is the one before it.
     let last_two = RangeRequest { limit: 2, ..newest_first(from.clone(), to.clone()) };
-    let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+    let read_entry = RangeRequest { key: key.clone(), ..RangeRequest::default() };
     let txn = TxnRequest {
         compare: vec![guard::compare(&key, 0)],
         success: vec![op(Request::RequestPut(put)), op(Request::RequestRange(last_two))],
-        failure: vec![op(Request::RequestRange(own))],
+        failure: vec![op(Request::RequestRange(read_entry))],
     };
-    let (answer, fresh) = match primitives.txn(txn.clone()).await {
+
+    let (response, fresh) = match primitives.txn(txn.clone()).await {
         // If the first attempt was committed, the second one finds the key, and only this call can
         // have created it.
         Err(Failure::Unknown(_)) => (primitives.txn(txn).await?, true),
-        answer => {
-            let answer = answer?;
-            let fresh = answer.succeeded;
-            (answer, fresh)
+        result => {
+            let response = result?;
+            let fresh = response.succeeded;
+            (response, fresh)
         }
     };
-    let revision = answer.header.map_or(0, |header| header.revision);
-    let mut found = answer.responses.into_iter().rev().find_map(kvs).unwrap_or_default().into_iter();
-    let own = found.next().ok_or_else(lost)?;
-    let before = if answer.succeeded {
+
+    let revision = response.header.map_or(0, |header| header.revision);
+    let mut found = response.responses.into_iter().rev().find_map(kvs).unwrap_or_default().into_iter();
+    let entry = found.next().ok_or_else(lost)?;
+    let predecessor = if response.succeeded {
         found.next().map(|kv| kv.key)
     } else {
-        let (there, before, _) = look(primitives, &name, &key, own.create_revision).await?;
-        if !there {
-            return Err(lost());
-        }
-        before
+        let position = look(primitives, &name, &key, entry.create_revision).await?;
+        position.ok_or_else(lost)?.predecessor
     };
+
     Ok(QueuePlace {
         name,
         key,
-        create_revision: own.create_revision,
-        value: own.value,
+        create_revision: entry.create_revision,
+        value: entry.value,
         fresh,
         revision,
-        before,
+        before: predecessor,
     })
 }
 
 fn lost() -> Failure {
-    Failure::contended("the place in the queue was lost as soon as it was taken; ask again")
+    Failure::contended("the queue entry was deleted immediately after its creation; retry")
 }
 
-/// Waits until the place is first or no longer exists. Returns within one change of the store.
-pub async fn wait<P: Primitives>(primitives: &P, place: &QueuePlace) -> Result<Turn, Failure> {
-    let Some(mut before) = place.before.clone() else {
-        return Ok(Turn::Front { revision: place.revision });
+/// Waits until the waiter is first or no longer exists. Returns within one change of the store.
+pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Turn, Failure> {
+    let Some(mut predecessor) = waiter.before.clone() else {
+        return Ok(Turn::Front { revision: waiter.revision });
     };
-    let mut at = place.revision;
-    let mut own = primitives.watch(place.key.to_vec(), Vec::new(), at + 1).await?;
+    let mut read_revision = waiter.revision;
+    let mut entry_watch = primitives.watch(waiter.key.to_vec(), Vec::new(), read_revision + 1).await?;
+
     loop {
-        let mut ahead = primitives.watch(before.to_vec(), Vec::new(), at + 1).await?;
-        let moved = loop {
-            match first(own.next(), ahead.next()).await {
+        let mut predecessor_watch =
+            primitives.watch(predecessor.to_vec(), Vec::new(), read_revision + 1).await?;
+        let result = loop {
+            match first(entry_watch.next(), predecessor_watch.next()).await {
                 First::Own(Ok(change)) if deletes(&change) => return Ok(Turn::Gone),
                 First::Ahead(Ok(change)) if deletes(&change) => break Ok(()),
                 // A new value does not change the order.
@@ -130,28 +132,25 @@ pub async fn wait<P: Primitives>(primitives: &P, place: &QueuePlace) -> Result<T
                 First::Own(Err(failure)) | First::Ahead(Err(failure)) => break Err(failure),
             }
         };
-        let compacted = match moved {
+        let compacted = match result {
             Ok(()) => false,
             Err(Failure::Compacted { .. }) => true,
             Err(failure) => return Err(failure),
         };
-        let (there, next, revision) =
-            look(primitives, &place.name, &place.key, place.create_revision).await?;
-        if !there {
-            return Ok(Turn::Gone);
-        }
-        match next {
-            None => return Ok(Turn::Front { revision }),
-            Some(next) => before = next,
-        }
+
+        let position = look(primitives, &waiter.name, &waiter.key, waiter.create_revision).await?;
+        let Some(Position { predecessor: next, revision }) = position else { return Ok(Turn::Gone) };
+        let Some(next) = next else { return Ok(Turn::Front { revision }) };
+
+        predecessor = next;
         if compacted {
-            own = primitives.watch(place.key.to_vec(), Vec::new(), revision + 1).await?;
+            entry_watch = primitives.watch(waiter.key.to_vec(), Vec::new(), revision + 1).await?;
         }
-        at = revision;
+        read_revision = revision;
     }
 }
 
-/// Gives up the place if it still exists. Returns the revision.
+/// Deletes the waiter's key if it still exists. Returns the revision.
 pub async fn leave<P: Primitives>(primitives: &P, key: &Bytes, create_revision: i64) -> Result<i64, Failure> {
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
     let txn = TxnRequest {
@@ -159,38 +158,50 @@ pub async fn leave<P: Primitives>(primitives: &P, key: &Bytes, create_revision: 
         success: vec![op(Request::RequestDeleteRange(delete))],
         failure: Vec::new(),
     };
-    let answer = match primitives.txn(txn.clone()).await {
+
+    let response = match primitives.txn(txn.clone()).await {
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
-        answer => answer?,
+        result => result?,
     };
-    Ok(revision(&answer))
+    Ok(revision(&response))
 }
 
-/// Returns whether the key still exists, the key before it, and the revision.
+/// The position of a key in the queue at one revision.
+struct Position {
+    /// The key directly before it, unless it is first.
+    predecessor: Option<Bytes>,
+    revision: i64,
+}
+
+/// Returns the key's position, or `None` if the key no longer exists.
 async fn look<P: Primitives>(
     primitives: &P,
     name: &[u8],
     key: &Bytes,
     create_revision: i64,
-) -> Result<(bool, Option<Bytes>, i64), Failure> {
+) -> Result<Option<Position>, Failure> {
     let (from, to) = keys(name);
-    let before = RangeRequest {
+    let predecessor = RangeRequest {
         limit: 1,
         max_create_revision: create_revision - 1,
         keys_only: true,
         ..newest_first(from, to)
     };
-    let own = RangeRequest { key: key.clone(), count_only: true, ..RangeRequest::default() };
+    let read_entry = RangeRequest { key: key.clone(), count_only: true, ..RangeRequest::default() };
     let txn = TxnRequest {
         compare: vec![guard::compare(key, create_revision)],
-        success: vec![op(Request::RequestRange(before))],
-        failure: vec![op(Request::RequestRange(own))],
+        success: vec![op(Request::RequestRange(predecessor))],
+        failure: vec![op(Request::RequestRange(read_entry))],
     };
-    let answer = primitives.txn(txn).await?;
-    let there = answer.succeeded;
-    let revision = revision(&answer);
-    let before = answer.responses.into_iter().find_map(kvs).and_then(|kvs| kvs.into_iter().next());
-    Ok((there, before.map(|kv| kv.key).filter(|_| there), revision))
+
+    let response = primitives.txn(txn).await?;
+    if !response.succeeded {
+        return Ok(None);
+    }
+
+    let revision = revision(&response);
+    let predecessor = response.responses.into_iter().find_map(kvs).and_then(|kvs| kvs.into_iter().next());
+    Ok(Some(Position { predecessor: predecessor.map(|kv| kv.key), revision }))
 }
 
 fn newest_first(key: Bytes, range_end: Bytes) -> RangeRequest {
@@ -211,8 +222,8 @@ pub(super) fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-pub(super) fn revision(answer: &TxnResponse) -> i64 {
-    answer.header.as_ref().map_or(0, |header| header.revision)
+pub(super) fn revision(response: &TxnResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
 }
 
 fn kvs(response: tenure_proto::etcdserverpb::ResponseOp) -> Option<Vec<KeyValue>> {
@@ -228,14 +239,14 @@ enum First<A, B> {
 }
 
 /// Returns the result that is ready first, preferring our own key's.
-async fn first<A, B>(own: impl Future<Output = A>, ahead: impl Future<Output = B>) -> First<A, B> {
-    let mut own = pin!(own);
-    let mut ahead = pin!(ahead);
+async fn first<A, B>(entry: impl Future<Output = A>, predecessor: impl Future<Output = B>) -> First<A, B> {
+    let mut entry = pin!(entry);
+    let mut predecessor = pin!(predecessor);
     poll_fn(|context| {
-        if let Poll::Ready(told) = own.as_mut().poll(context) {
-            return Poll::Ready(First::Own(told));
+        if let Poll::Ready(output) = entry.as_mut().poll(context) {
+            return Poll::Ready(First::Own(output));
         }
-        ahead.as_mut().poll(context).map(First::Ahead)
+        predecessor.as_mut().poll(context).map(First::Ahead)
     })
     .await
 }

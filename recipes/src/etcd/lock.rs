@@ -10,7 +10,7 @@ use crate::primitives::{Failure, Primitives};
 /// TTL in seconds of a lease that the service grants for a call without one; etcd's value.
 pub const LEASE_TTL_S: i64 = 60;
 
-/// Deletes the key, whoever created it; the request contains nothing to check. Returns the
+/// Deletes the key regardless of its owner; the request contains nothing to check. Returns the
 /// revision.
 pub async fn unlock<P: Primitives>(primitives: &P, key: Bytes) -> Result<i64, Failure> {
     let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };

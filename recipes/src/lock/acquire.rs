@@ -2,22 +2,37 @@
 //! call with the same identity already did so, its current state is returned.
 
 use tenure_proto::tenure::v1::{
-    LockGrant, LockHolding, LockMode, LockPlace, LockPolicy, LockQueued, LockRecord, LockSpec,
+    LockGrant, LockHolding, LockMode, LockPlace, LockPolicy, LockQueued, LockSpec,
 };
 
 use super::claim::{Claim, QueuePlace, claim, grant_of, grants_of, queue_entry};
-use super::keys::{Keys, hexadecimal};
+use super::keys::{Keys, Owner, hexadecimal};
 use super::plan::{Grant, Plan};
 use super::reading::{Seen, line_before, policy_of, waiting};
 use super::reconcile::{overdue, reconcile_once};
 use super::request::{LockRequest, QUEUE_MAX, admits, settle_capacity};
 use super::{TRIES_MAX, crowded};
+use crate::attempt::Attempt;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Ran, Step};
 use crate::tracking::slot::Slot;
+
+/// Number of attempts whose transaction may be deferred. The first may find a stale state; a caller
+/// that also loses the second has waited long enough.
+const DEFERRABLE_ATTEMPTS: usize = 2;
+
+/// Builds the keys that one owner can have in a lock while it holds or waits for it.
+const OWNER_KEYS: [OwnerKey; 4] = [
+    |keys, owner| keys.place(owner),
+    |keys, owner| keys.mark(owner),
+    |keys, owner| keys.holder(owner, false),
+    |keys, owner| keys.holder(owner, true),
+];
+
+type OwnerKey = fn(&Keys<'_>, &Owner) -> Vec<u8>;
 
 /// Result of an attempt to acquire.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,14 +59,13 @@ pub async fn acquire<P: Primitives>(
 ) -> Result<Acquired, Error> {
     let request = request.checked()?;
     let call = Call { primitives, root, queue };
-    let mut fresh = Fresh::Any;
-    for tries in 0..TRIES_MAX {
-        // The first attempt may find an outdated state. Delay the transaction only until the
-        // second, because a caller that was overtaken has waited enough.
-        if let Some(acquired) = call.attempt(request.clone(), fresh, tries < 2).await? {
+
+    for attempt in 0..TRIES_MAX {
+        let fresh = if attempt == 0 { Fresh::Any } else { Fresh::Now };
+        let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
+        if let Attempt::Done(acquired) = call.attempt(request.clone(), fresh, urgency).await? {
             return Ok(acquired);
         }
-        fresh = Fresh::Now;
     }
     Err(crowded(&request.locks[0].name).into())
 }
@@ -62,81 +76,121 @@ struct Call<'a, P> {
     queue: bool,
 }
 
-/// One requested lock as it was read.
-struct ReadLock {
-    seen: Seen,
+/// Scheduling of the transaction that joins a queue.
+#[derive(Clone, Copy)]
+enum Urgency {
+    Immediate,
+    /// The store may delay the transaction briefly, so that it shares an fsync.
+    Deferrable,
+}
+
+/// The requested locks at one revision.
+struct Snapshot {
+    /// In the order of the request.
+    locks: Vec<LockState>,
+    /// Always false after a read with [`Fresh::Any`], which omits the owner's keys.
+    owner_has_keys: bool,
+    revision: i64,
+}
+
+/// The record and policy of one requested lock.
+struct LockState {
+    stored: Seen,
     policy: LockPolicy,
     /// Revision of the policy's last write, or 0. `None` if the policy was not needed.
-    policy_written: Option<i64>,
+    policy_revision: Option<i64>,
 }
 
 impl<P: Primitives> Call<'_, P> {
-    /// Makes one attempt; `None` if the state has changed and must be read again. With `patient`,
-    /// joining the queue behind others may be delayed to share an fsync.
+    /// Reads the locks, then grants them, joins their queues, or resumes an earlier call.
     async fn attempt(
         &self,
         mut request: LockRequest,
         fresh: Fresh,
-        patient: bool,
-    ) -> Result<Option<Acquired>, Error> {
-        let (sights, own, revision) = self.look(&request, fresh).await?;
-        let session = request.owner.session;
+        urgency: Urgency,
+    ) -> Result<Attempt<Acquired>, Error> {
+        let Call { primitives, root, .. } = *self;
+        let snapshot = self.read(&request, fresh).await?;
+        let since_snapshot = Fresh::Since(snapshot.revision);
         let slot =
-            Slot::read(self.primitives, self.root, session, request.acquisition_id, Fresh::Since(revision))
+            Slot::read(primitives, root, request.owner.session, request.acquisition_id, since_snapshot)
                 .await?;
-        let ended = slot.as_ref().and_then(|slot| slot.check_unused().err());
-        let step = self.conditions(&request, &sights, slot.as_ref());
 
+        let used_id_error = slot.as_ref().and_then(|slot| slot.check_unused().err());
+        let step = self.conditions(&request, &snapshot, slot.as_ref());
         // Without a state key there are no holders and no waiters.
-        let unused = sights.iter().all(|sight| sight.seen.written == 0);
-        if fresh == Fresh::Any && ended.is_some() {
-            return Ok(None);
-        }
-        if fresh == Fresh::Any && !unused {
-            return self.enqueue_behind(step, &request, &sights, revision).await;
-        }
-        if let Some(ended) = ended {
-            return self.resume_tracked(request, &sights, ended).await;
-        }
-        if own && !unused {
-            return self.resume(&request, revision).await;
+        let in_use = snapshot.locks.iter().any(|lock| lock.stored.written != 0);
+
+        // A possibly stale read suffices only for a transaction that verifies it.
+        if fresh == Fresh::Any {
+            if used_id_error.is_some() {
+                return Ok(Attempt::Retry);
+            }
+            if in_use {
+                return self.enqueue_behind(step, &request, &snapshot).await;
+            }
         }
 
-        for (spec, sight) in request.locks.iter_mut().zip(&sights) {
-            settle_capacity(spec, &sight.policy, &sight.seen.record)?;
+        // A repeated call continues the acquisition that the first one started.
+        if let Some(error) = used_id_error {
+            return self.resume_tracked(request, &snapshot, error).await;
         }
-        let terms = terms(&request, &sights);
-        let Some(obstacle) = self.obstacle(&request, &sights, revision).await? else {
-            return self.grant(step, &request, &terms, &sights, revision).await;
-        };
+        if snapshot.owner_has_keys && in_use {
+            return self.resume(&request, snapshot.revision).await;
+        }
 
-        let spec = &request.locks[obstacle];
-        let sight = &sights[obstacle];
-        let fresh = Fresh::Since(revision);
-        // If others wait already, they and the server's reconciler complete overdue transitions.
-        let behind = sight.seen.record.holders > 0 && self.somebody_waits(spec, sight, revision).await?;
-        if !behind
-            && overdue(self.primitives, self.root, &spec.name, &sight.seen.record, fresh).await?
-            && reconcile_once(self.primitives, self.root, &spec.name, request.unix_ms).await?
-        {
-            return Ok(None);
+        resolve_capacities(&mut request, &snapshot)?;
+        match self.first_unavailable(&request, &snapshot).await? {
+            None => self.grant(step, &request, &snapshot).await,
+            Some(index) => self.handle_unavailable(step, &request, &snapshot, index, urgency).await,
         }
-        if !self.queue {
-            return Ok(Some(Acquired::Busy { obstacle: spec.name.clone(), revision }));
+    }
+
+    /// Reads the requested locks and, unless the read may be stale, the owner's keys in them.
+    async fn read(&self, request: &LockRequest, fresh: Fresh) -> Result<Snapshot, Failure> {
+        let needs_policy = |spec: &LockSpec| request.delay_s.is_none() || spec.mode() == LockMode::Permits;
+        let owner_keys: &[OwnerKey] = if fresh == Fresh::Any { &[] } else { &OWNER_KEYS };
+
+        let mut reads = Reads::default();
+        for spec in &request.locks {
+            let keys = Keys::new(self.root, &spec.name);
+            reads = reads.key(keys.state());
+            if needs_policy(spec) {
+                reads = reads.key(keys.policy());
+            }
+            for owner_key in owner_keys {
+                reads = reads.key(owner_key(&keys, &request.owner));
+            }
         }
-        // While the lock is held exclusively, another waiter's departure cannot grant it to this
-        // one, so a short delay costs nothing.
-        let unhurried = patient && behind && sights.len() == 1 && sight.seen.record.exclusive.is_some();
-        self.enqueue(step, &request, &terms, &sights, revision, unhurried).await
+        let mut found = reads.run(self.primitives, fresh).await?;
+
+        // The results have the order of the reads.
+        let mut locks = Vec::with_capacity(request.locks.len());
+        let mut owner_has_keys = false;
+        for spec in &request.locks {
+            let stored = Seen::of(found.take_one().as_ref())?;
+            let mut lock = LockState { stored, policy: LockPolicy::default(), policy_revision: None };
+            if needs_policy(spec) {
+                let policy_kv = found.take_one();
+                lock.policy = policy_of(policy_kv.as_ref())?;
+                lock.policy_revision = Some(policy_kv.map_or(0, |kv| kv.mod_revision));
+            }
+            for _ in owner_keys {
+                owner_has_keys |= found.take_one().is_some();
+            }
+            locks.push(lock);
+        }
+
+        Ok(Snapshot { locks, owner_has_keys, revision: found.revision })
     }
 
     /// Returns the start of any transaction that begins the acquisition.
-    fn conditions(&self, request: &LockRequest, locks: &[ReadLock], slot: Option<&Slot>) -> Step {
+    fn conditions(&self, request: &LockRequest, snapshot: &Snapshot, slot: Option<&Slot>) -> Step {
         let mut step = Step::default();
-        for (spec, lock) in request.locks.iter().zip(locks) {
+        for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
-            if let Some(written) = lock.policy_written {
-                step.unchanged(keys.policy(), written);
+            if let Some(revision) = lock.policy_revision {
+                step.unchanged(keys.policy(), revision);
             }
             if spec.mode() != LockMode::Exclusive {
                 step.absent(keys.mark(&request.owner));
@@ -150,19 +204,22 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     /// Handles a request whose owner already has keys, and whose acquisition id is absent or new.
-    async fn resume(&self, request: &LockRequest, revision: i64) -> Result<Option<Acquired>, Error> {
+    async fn resume(&self, request: &LockRequest, revision: i64) -> Result<Attempt<Acquired>, Error> {
         let Call { primitives, root, .. } = *self;
         let untracked = request.acquisition_id == 0;
+
         match claim(primitives, root, &request.owner, &request.locks, Fresh::Since(revision)).await? {
             (Claim::Held(held), revision) if untracked => {
-                return Ok(Some(same_grants(root, request, &held, revision)?));
+                return Ok(Attempt::Done(same_grants(root, request, &held, revision)?));
             }
-            (Claim::Waiting(place), _) if untracked => return Ok(Some(same_request(request, place)?)),
+            (Claim::Waiting(waiter), _) if untracked => {
+                return Ok(Attempt::Done(same_request(request, waiter)?));
+            }
             (Claim::Nothing, _) => {}
             _ => return Err(another(request).into()),
         }
 
-        // The mark of a lost or revoked grant may be left. It must go before the owner gets another.
+        // The mark of a lost or revoked grant may remain. It must be removed before a new grant.
         for spec in &request.locks {
             let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
             if barrier.run(primitives, Fresh::Since(revision)).await?.take_one().is_some() {
@@ -170,109 +227,48 @@ impl<P: Primitives> Call<'_, P> {
             }
             reconcile_once(primitives, root, &spec.name, request.unix_ms).await?;
         }
-        Ok(None)
+        Ok(Attempt::Retry)
     }
 
-    /// Handles a request whose acquisition id was used before. Fails with `ended` unless that
-    /// acquisition is still whole.
+    /// Handles a request whose acquisition id was used before. Fails with `used_id_error` unless
+    /// that acquisition still holds or waits for all its locks.
     async fn resume_tracked(
         &self,
         mut request: LockRequest,
-        locks: &[ReadLock],
-        ended: Refusal,
-    ) -> Result<Option<Acquired>, Error> {
+        snapshot: &Snapshot,
+        used_id_error: Refusal,
+    ) -> Result<Attempt<Acquired>, Error> {
         let Call { primitives, root, .. } = *self;
         let id = request.acquisition_id;
+
         match claim(primitives, root, &request.owner, &request.locks, Fresh::Now).await? {
-            (Claim::Held(held), revision) if held.iter().all(|held| held.holding.acquisition_id == id) => {
-                return Ok(Some(same_grants(root, &request, &held, revision)?));
+            (Claim::Held(held), revision) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
+                return Ok(Attempt::Done(same_grants(root, &request, &held, revision)?));
             }
-            (Claim::Waiting(place), _) => {
-                let Some(entry) = queue_entry(primitives, root, &place).await? else { return Ok(None) };
+            (Claim::Waiting(waiter), _) => {
+                let Some(entry) = queue_entry(primitives, root, &waiter).await? else {
+                    return Ok(Attempt::Retry);
+                };
                 if entry.queued.acquisition_id == id {
-                    return Ok(Some(same_request(&request, place)?));
+                    return Ok(Attempt::Done(same_request(&request, waiter)?));
                 }
             }
             _ => {}
         }
 
-        // If a reduced capacity has ended the wait, say so.
-        for (spec, lock) in request.locks.iter_mut().zip(locks) {
-            settle_capacity(spec, &lock.policy, &lock.seen.record)?;
-        }
-        Err(ended.into())
-    }
-
-    /// Joins the queue of an exclusive lock for which others wait already. The state that was read may
-    /// be outdated, so the transaction checks all of it that matters: that nobody has a later place,
-    /// and the policy. This saves the proof that this member's state is current.
-    async fn enqueue_behind(
-        &self,
-        mut step: Step,
-        request: &LockRequest,
-        sights: &[ReadLock],
-        revision: i64,
-    ) -> Result<Option<Acquired>, Error> {
-        let ([spec], [sight]) = (&request.locks[..], sights) else { return Ok(None) };
-        let is_exclusive = spec.mode() == LockMode::Exclusive && sight.seen.record.exclusive.is_some();
-        if !self.queue || !is_exclusive || !self.somebody_waits(spec, sight, revision).await? {
-            return Ok(None);
-        }
-        let keys = Keys::new(self.root, &spec.name);
-        let (after, end) = keys.queue_from(&hexadecimal(revision + 1));
-        step.empty(after, end);
-        self.enqueue(step, request, &terms(request, sights), sights, revision, true).await
-    }
-
-    /// Reads the locks. Returns them, whether the owner has any keys there, and the revision. The
-    /// first attempt reads only whether the locks are free.
-    async fn look(&self, request: &LockRequest, fresh: Fresh) -> Result<(Vec<ReadLock>, bool, i64), Failure> {
-        let closely = fresh != Fresh::Any;
-        let by_policy = |spec: &LockSpec| request.delay_s.is_none() || spec.mode() == LockMode::Permits;
-        let mut reads = Reads::default();
-        for spec in &request.locks {
-            let keys = Keys::new(self.root, &spec.name);
-            reads = reads.key(keys.state());
-            if by_policy(spec) {
-                reads = reads.key(keys.policy());
-            }
-            if closely {
-                reads = reads.key(keys.place(&request.owner)).key(keys.mark(&request.owner));
-                reads = reads.key(keys.holder(&request.owner, false)).key(keys.holder(&request.owner, true));
-            }
-        }
-        let mut found = reads.run(self.primitives, fresh).await?;
-        let mut sights = Vec::with_capacity(request.locks.len());
-        let mut own = false;
-        for spec in &request.locks {
-            let seen = Seen::of(found.take_one().as_ref())?;
-            let mut sight = ReadLock { seen, policy: LockPolicy::default(), policy_written: None };
-            if by_policy(spec) {
-                let found = found.take_one();
-                sight.policy = policy_of(found.as_ref())?;
-                sight.policy_written = Some(found.map_or(0, |kv| kv.mod_revision));
-            }
-            sights.push(sight);
-            for _ in 0..if closely { 4 } else { 0 } {
-                own |= found.take_one().is_some();
-            }
-        }
-        Ok((sights, own, found.revision))
+        // If a reduced capacity ended the wait, report that instead.
+        resolve_capacities(&mut request, snapshot)?;
+        Err(used_id_error.into())
     }
 
     /// Returns the index of the first lock that is not available.
-    async fn obstacle(
+    async fn first_unavailable(
         &self,
         request: &LockRequest,
-        sights: &[ReadLock],
-        revision: i64,
+        snapshot: &Snapshot,
     ) -> Result<Option<usize>, Failure> {
-        for (index, (spec, sight)) in request.locks.iter().zip(sights).enumerate() {
-            let record = &sight.seen.record;
-            if !admits(record, spec) {
-                return Ok(Some(index));
-            }
-            if self.somebody_waits(spec, sight, revision).await? {
+        for (index, (spec, lock)) in request.locks.iter().zip(&snapshot.locks).enumerate() {
+            if !admits(&lock.stored.record, spec) || self.has_waiters(spec, lock, snapshot.revision).await? {
                 return Ok(Some(index));
             }
         }
@@ -281,117 +277,194 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Returns whether the queue has waiters. The queue position in the record is not enough: it
     /// remains after the last waiter has left.
-    async fn somebody_waits(
-        &self,
-        spec: &LockSpec,
-        sight: &ReadLock,
-        revision: i64,
-    ) -> Result<bool, Failure> {
+    async fn has_waiters(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<bool, Failure> {
         let keys = Keys::new(self.root, &spec.name);
-        let line = &sight.seen.record.line;
-        let head = waiting(self.primitives, &keys, line, 1, Fresh::Since(revision)).await?;
+        let queue_start = &lock.stored.record.line;
+        let head = waiting(self.primitives, &keys, queue_start, 1, Fresh::Since(revision)).await?;
         Ok(!head.is_empty())
     }
 
+    /// Grants all locks if the conditions of `step` hold too.
     async fn grant(
         &self,
         step: Step,
         request: &LockRequest,
-        terms: &LockHolding,
-        sights: &[ReadLock],
-        looked: i64,
-    ) -> Result<Option<Acquired>, Error> {
+        snapshot: &Snapshot,
+    ) -> Result<Attempt<Acquired>, Error> {
+        let holding = terms(request, snapshot);
         let mut plan = Plan::new(self.primitives, self.root, request.unix_ms);
         *plan.step() = step;
-        for (spec, sight) in request.locks.iter().zip(sights) {
-            plan.take_in(&spec.name, sight.seen.clone(), Fresh::Since(looked)).await?;
+
+        for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
+            plan.take_in(&spec.name, lock.stored.clone(), Fresh::Since(snapshot.revision)).await?;
             if !plan.nobody_waits(&spec.name) {
-                return Ok(None);
+                return Ok(Attempt::Retry);
             }
-            if sight.seen.written != 0 {
+            if lock.stored.written != 0 {
                 plan.step().absent(Keys::new(self.root, &spec.name).place(&request.owner));
             }
-            plan.hold(&spec.name, &request.owner, spec, terms, false);
+            plan.hold(&spec.name, &request.owner, spec, &holding, false);
         }
-        let ran = plan.finish().run(self.primitives).await;
-        let Some(revision) = done(ran, request)? else { return Ok(None) };
-        let grants =
-            request.locks.iter().map(|spec| grant_of(self.root, &request.owner, spec, false, revision));
-        Ok(Some(Acquired::Granted { grants: grants.collect(), revision }))
+
+        let result = plan.finish().run(self.primitives).await;
+        Ok(done(result, request)?.map(|revision| {
+            let grant = |spec| grant_of(self.root, &request.owner, spec, false, revision);
+            Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
+        }))
     }
 
-    /// Joins the queue if the conditions of `step` hold too.
+    /// Joins the queues or reports [`Acquired::Busy`], because the lock at `index` is unavailable.
+    async fn handle_unavailable(
+        &self,
+        step: Step,
+        request: &LockRequest,
+        snapshot: &Snapshot,
+        index: usize,
+        urgency: Urgency,
+    ) -> Result<Attempt<Acquired>, Error> {
+        let spec = &request.locks[index];
+        let lock = &snapshot.locks[index];
+        let record = &lock.stored.record;
+        let revision = snapshot.revision;
+
+        // An overdue transition may free the lock. If there are waiters, they and the server's
+        // reconciler complete it.
+        let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
+        if !behind_waiters
+            && overdue(self.primitives, self.root, &spec.name, record, Fresh::Since(revision)).await?
+            && reconcile_once(self.primitives, self.root, &spec.name, request.unix_ms).await?
+        {
+            return Ok(Attempt::Retry);
+        }
+
+        if !self.queue {
+            return Ok(Attempt::Done(Acquired::Busy { obstacle: spec.name.clone(), revision }));
+        }
+
+        // While the lock is held exclusively, another waiter's departure cannot grant it to this
+        // one, so a short delay costs nothing.
+        let may_defer = behind_waiters && snapshot.locks.len() == 1 && record.exclusive.is_some();
+        let urgency = if may_defer { urgency } else { Urgency::Immediate };
+        self.enqueue(step, request, snapshot, urgency).await
+    }
+
+    /// Joins the queue of an exclusive lock that already has waiters, without a linearizable read.
+    /// The snapshot may be stale, so the transaction verifies the policy, and that no waiter has a
+    /// later position.
+    async fn enqueue_behind(
+        &self,
+        mut step: Step,
+        request: &LockRequest,
+        snapshot: &Snapshot,
+    ) -> Result<Attempt<Acquired>, Error> {
+        let ([spec], [lock]) = (&request.locks[..], &snapshot.locks[..]) else { return Ok(Attempt::Retry) };
+        let is_exclusive = spec.mode() == LockMode::Exclusive && lock.stored.record.exclusive.is_some();
+        if !self.queue || !is_exclusive || !self.has_waiters(spec, lock, snapshot.revision).await? {
+            return Ok(Attempt::Retry);
+        }
+
+        let keys = Keys::new(self.root, &spec.name);
+        let (from, to) = keys.queue_from(&hexadecimal(snapshot.revision + 1));
+        step.empty(from, to);
+        self.enqueue(step, request, snapshot, Urgency::Deferrable).await
+    }
+
+    /// Joins the queue of every lock if the conditions of `step` hold too.
     async fn enqueue(
         &self,
         mut step: Step,
         request: &LockRequest,
-        terms: &LockHolding,
-        sights: &[ReadLock],
-        looked: i64,
-        unhurried: bool,
-    ) -> Result<Option<Acquired>, Error> {
-        let number = hexadecimal(looked);
+        snapshot: &Snapshot,
+        urgency: Urgency,
+    ) -> Result<Attempt<Acquired>, Error> {
+        let owner = &request.owner;
+        let number = hexadecimal(snapshot.revision);
+        let position = LockPlace { number: number.clone() };
         let queued = LockQueued {
             locks: request.locks.clone(),
-            delay_s: terms.delay_s,
-            labels: terms.labels.clone(),
+            delay_s: effective_delay_s(request, snapshot),
+            labels: request.labels.clone(),
             since_unix_ms: request.unix_ms,
             acquisition_id: request.acquisition_id,
             notify: request.notify && request.acquisition_id != 0,
             leaving: false,
         };
-        let place = LockPlace { number: number.clone() };
-        for (spec, sight) in request.locks.iter().zip(sights) {
+
+        for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
-            if sight.seen.record.line.is_empty() {
-                let mut record = LockRecord { line: hexadecimal(looked - 1), ..sight.seen.record.clone() };
-                record.capacity = if record.capacity > 0 { record.capacity } else { spec.capacity };
-                step.unchanged(keys.state(), sight.seen.written);
+            if lock.stored.record.line.is_empty() {
+                // The first waiter starts the queue just before its own position.
+                let mut record = lock.stored.record.clone();
+                record.line = hexadecimal(snapshot.revision - 1);
+                if record.capacity == 0 {
+                    record.capacity = spec.capacity;
+                }
+                step.unchanged(keys.state(), lock.stored.written);
                 step.put(keys.state(), &record, 0);
             } else {
-                self.check_room(spec, sight, looked).await?;
+                // The queue must not have been served past the new position.
+                self.check_queue_limit(spec, lock, snapshot.revision).await?;
                 step.value_before(keys.state(), line_before(&number));
             }
+
             for upgraded in [false, true] {
-                step.absent(keys.holder(&request.owner, upgraded));
+                step.absent(keys.holder(owner, upgraded));
             }
-            step.absent(keys.place(&request.owner));
-            step.put(keys.place(&request.owner), &place, request.owner.session);
-            step.put(keys.queued(&number, &request.owner), &queued, request.owner.session);
+            step.absent(keys.place(owner));
+            step.put(keys.place(owner), &position, owner.session);
+            step.put(keys.queued(&number, owner), &queued, owner.session);
         }
-        let ran = match unhurried {
-            true => step.run_deferrable(self.primitives).await,
-            false => step.run(self.primitives).await,
+
+        let result = match urgency {
+            Urgency::Deferrable => step.run_deferrable(self.primitives).await,
+            Urgency::Immediate => step.run(self.primitives).await,
         };
-        let Some(revision) = done(ran, request)? else { return Ok(None) };
-        let owner = request.owner.clone();
-        let locks = request.locks.clone();
-        Ok(Some(Acquired::Queued(QueuePlace { owner, locks, number, revision })))
+        Ok(done(result, request)?.map(|revision| {
+            Acquired::Queued(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision })
+        }))
     }
 
-    /// Fails if the queue is full. Counting is expensive, so only every 64th request to a long
-    /// queue counts it.
-    async fn check_room(&self, spec: &LockSpec, sight: &ReadLock, looked: i64) -> Result<(), Error> {
-        const COUNTED_ALWAYS: u32 = 1_000;
-        let most = if sight.policy.queue_max > 0 { sight.policy.queue_max } else { QUEUE_MAX };
-        if most > COUNTED_ALWAYS && looked % 64 != 0 {
+    /// Fails if the queue is full. Counting is expensive, so a high limit is checked only at some
+    /// revisions.
+    async fn check_queue_limit(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<(), Error> {
+        const EXACT_LIMIT_MAX: u32 = 1_000;
+        const CHECK_INTERVAL: i64 = 64;
+
+        let limit = if lock.policy.queue_max > 0 { lock.policy.queue_max } else { QUEUE_MAX };
+        if limit > EXACT_LIMIT_MAX && revision % CHECK_INTERVAL != 0 {
             return Ok(());
         }
-        let queue = Keys::new(self.root, &spec.name).queue_from(&sight.seen.record.line);
-        let mut found =
-            Reads::default().range(queue, i64::from(most)).run(self.primitives, Fresh::Since(looked)).await?;
-        if found.take().len() < most as usize {
+
+        let queue = Keys::new(self.root, &spec.name).queue_from(&lock.stored.record.line);
+        let reads = Reads::default().range(queue, i64::from(limit));
+        let waiters = reads.run(self.primitives, Fresh::Since(revision)).await?.take();
+        if waiters.len() < limit as usize {
             return Ok(());
         }
-        let text = format!("{most} wait for {:?} already, which are as many as may; ask later", spec.name);
-        Err(Refusal::new(Reason::QueueFull, text).with("queue_max", most).into())
+
+        let text = format!("the queue of lock {:?} is full ({limit} waiters); retry later", spec.name);
+        Err(Refusal::new(Reason::QueueFull, text).with("queue_max", limit).into())
     }
 }
 
-fn terms(request: &LockRequest, sights: &[ReadLock]) -> LockHolding {
-    let by_policy = || sights.iter().map(|sight| sight.policy.delay_s).max().unwrap_or(0);
+/// Fills in and validates the capacity of each requested semaphore.
+fn resolve_capacities(request: &mut LockRequest, snapshot: &Snapshot) -> Result<(), Refusal> {
+    for (spec, lock) in request.locks.iter_mut().zip(&snapshot.locks) {
+        settle_capacity(spec, &lock.policy, &lock.stored.record)?;
+    }
+    Ok(())
+}
+
+/// Returns the requested lock delay, or else the longest one of the locks' policies.
+fn effective_delay_s(request: &LockRequest, snapshot: &Snapshot) -> i64 {
+    let policy_delays = snapshot.locks.iter().map(|lock| lock.policy.delay_s);
+    request.delay_s.or_else(|| policy_delays.max()).unwrap_or(0)
+}
+
+/// Returns the fields that all holder keys of the acquisition have in common.
+fn terms(request: &LockRequest, snapshot: &Snapshot) -> LockHolding {
     LockHolding {
-        delay_s: request.delay_s.unwrap_or_else(by_policy),
+        delay_s: effective_delay_s(request, snapshot),
         labels: request.labels.clone(),
         since_unix_ms: request.unix_ms,
         acquisition_id: request.acquisition_id,
@@ -400,43 +473,46 @@ fn terms(request: &LockRequest, sights: &[ReadLock]) -> LockHolding {
     }
 }
 
-/// Returns the revision of a successful transaction, or `None` if the state must be read again.
-fn done(ran: Result<Ran, Failure>, request: &LockRequest) -> Result<Option<i64>, Error> {
-    match ran {
-        Ok(Ran::Done(revision)) => Ok(Some(revision)),
+/// Returns the revision of a committed transaction.
+fn done(result: Result<Ran, Failure>, request: &LockRequest) -> Result<Attempt<i64>, Error> {
+    match result {
+        Ok(Ran::Done(revision)) => Ok(Attempt::Done(revision)),
         // The next read shows whether an unknown transaction took effect.
-        Ok(Ran::Overtaken | Ran::Unknown) => Ok(None),
+        Ok(Ran::Overtaken | Ran::Unknown) => Ok(Attempt::Retry),
         Err(Failure::LeaseUnknown) => Err(Refusal::session_gone(request.owner.session).into()),
         Err(failure) => Err(failure.into()),
     }
 }
 
+/// Returns the owner's existing grants, provided that they match the request.
 fn same_grants(
     root: &Root,
     request: &LockRequest,
     held: &[Grant],
     revision: i64,
 ) -> Result<Acquired, Refusal> {
-    let same = |(spec, held): (&LockSpec, &Grant)| {
+    let matches_spec = |(spec, held): (&LockSpec, &Grant)| {
         spec.mode == held.holding.mode && spec.permits == held.holding.permits
     };
-    if !request.locks.iter().zip(held).all(same) {
+    if !request.locks.iter().zip(held).all(matches_spec) {
         return Err(another(request));
     }
+
     Ok(Acquired::Granted { grants: grants_of(root, &request.locks, held), revision })
 }
 
-fn same_request(request: &LockRequest, queued: QueuePlace) -> Result<Acquired, Refusal> {
-    let told_apart_by = |spec: &LockSpec| (spec.name.clone(), spec.mode, spec.permits);
-    if !request.locks.iter().map(told_apart_by).eq(queued.locks.iter().map(told_apart_by)) {
+/// Returns the owner's existing queue position, provided that it matches the request.
+fn same_request(request: &LockRequest, waiter: QueuePlace) -> Result<Acquired, Refusal> {
+    let identity = |spec: &LockSpec| (spec.name.clone(), spec.mode, spec.permits);
+    if !request.locks.iter().map(identity).eq(waiter.locks.iter().map(identity)) {
         return Err(another(request));
     }
-    Ok(Acquired::Queued(queued))
+    Ok(Acquired::Queued(waiter))
 }
 
 fn another(request: &LockRequest) -> Refusal {
     let text = format!(
-        "owner {:?} of this session holds or waits for {:?} in another way; choose another owner id, or leave that first",
+        "owner {:?} of this session already holds or waits for lock {:?} with a different request; use another owner id, or end that acquisition first",
         request.owner.id, request.locks[0].name
     );
     Refusal::new(Reason::IdentityConflict, text)

@@ -11,7 +11,7 @@ use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Found, Fresh, Reads, decode};
 
-/// A place in the queue of every requested lock.
+/// A waiter's position in the queue of every requested lock.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueuePlace {
     pub owner: Owner,
@@ -22,7 +22,7 @@ pub struct QueuePlace {
     pub revision: i64,
 }
 
-/// An owner's grants or places in the queues of the given locks.
+/// An owner's grants or positions in the queues of the given locks.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Claim {
     Nothing,
@@ -32,15 +32,14 @@ pub(super) enum Claim {
     Mixed,
 }
 
-/// Returns what the owner holds or waits for among these locks, and the revision of the answer.
+/// Returns what the owner holds or waits for among these locks, and the revision of the read.
 pub(super) async fn claim<P: Primitives>(
     primitives: &P,
     root: &Root,
     owner: &Owner,
     locks: &[LockSpec],
-    fresh: Fresh,
+    mut fresh: Fresh,
 ) -> Result<(Claim, i64), Failure> {
-    let mut fresh = fresh;
     for _ in 0..TRIES_MAX {
         let mut reads = Reads::default();
         for spec in locks {
@@ -48,28 +47,32 @@ pub(super) async fn claim<P: Primitives>(
             reads = reads.key(keys.place(owner)).key(keys.holder(owner, false)).key(keys.holder(owner, true));
         }
         let mut found = reads.run(primitives, fresh).await?;
-        let (mut held, mut places): (Vec<Grant>, Vec<(&str, LockPlace)>) = (Vec::new(), Vec::new());
+
+        let mut held: Vec<Grant> = Vec::new();
+        let mut positions: Vec<(&str, LockPlace)> = Vec::new();
         for spec in locks {
             if let Some(kv) = found.take_one() {
-                places.push((&spec.name, decode(&kv)?));
+                positions.push((&spec.name, decode(&kv)?));
             }
             held.extend(held_of(owner, &mut found)?);
         }
+
         let revision = found.revision;
-        match (held.len(), places.first()) {
+        match (held.len(), positions.first()) {
             (0, None) => return Ok((Claim::Nothing, revision)),
-            (all, None) if all == locks.len() => return Ok((Claim::Held(held), revision)),
-            (0, Some((name, place))) if places.len() == locks.len() => {
-                let key = Keys::new(root, name).queued(&place.number, owner);
+            (count, None) if count == locks.len() => return Ok((Claim::Held(held), revision)),
+            (0, Some((name, position))) if positions.len() == locks.len() => {
+                let key = Keys::new(root, name).queued(&position.number, owner);
                 let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
                 if let Some(kv) = found.take_one() {
                     let Entry { number, queued, .. } = Entry::of(root, &kv)?;
                     let owner = owner.clone();
                     let locks = queued.locks;
-                    let queued = QueuePlace { owner, locks, number, revision: found.revision };
-                    return Ok((Claim::Waiting(queued), found.revision));
+                    let waiter = QueuePlace { owner, locks, number, revision: found.revision };
+                    return Ok((Claim::Waiting(waiter), found.revision));
                 }
-                // Between the two reads the place was granted or given up.
+
+                // The waiter was granted the lock or left between the two reads.
                 fresh = Fresh::Now;
             }
             _ => return Ok((Claim::Mixed, revision)),
@@ -114,9 +117,9 @@ pub(super) fn grants_of(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<
 pub(super) async fn queue_entry<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
+    waiter: &QueuePlace,
 ) -> Result<Option<Entry>, Failure> {
-    let key = Keys::new(root, &place.locks[0].name).queued(&place.number, &place.owner);
-    let mut found = Reads::default().key(key).run(primitives, Fresh::Since(place.revision)).await?;
+    let key = Keys::new(root, &waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
+    let mut found = Reads::default().key(key).run(primitives, Fresh::Since(waiter.revision)).await?;
     found.take_one().map(|kv| Entry::of(root, &kv)).transpose()
 }

@@ -39,58 +39,66 @@ pub async fn convert<P: Primitives>(
 ) -> Result<Converted, Error> {
     check::name("lock", name)?;
     if mode == LockMode::Permits {
-        return Err(
-            Refusal::new(Reason::WrongMode, "a grant becomes EXCLUSIVE or SHARED, never PERMITS").into()
-        );
+        return Err(Refusal::new(
+            Reason::WrongMode,
+            "a grant can be converted to EXCLUSIVE or SHARED, but not to PERMITS",
+        )
+        .into());
     }
+
     let mut fresh = Fresh::Any;
     for _ in 0..TRIES_MAX {
-        let (seen, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
-        let held = held(primitives, root, name, token, owner, &seen, Fresh::Since(revision)).await?;
+        let (stored, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
+        let held = held(primitives, root, name, token, owner, &stored, Fresh::Since(revision)).await?;
+
         // Only a repeated upgrade may name a grant by its former token.
         let repeats_upgrade = |held: &Grant| mode == LockMode::Exclusive && held.holding.mode() == mode;
         let Some(held) = held.filter(|held| held.token == token || repeats_upgrade(held)) else {
+            // Only a linearizable read proves that the grant has ended.
             if fresh == Fresh::Now {
                 return Ok(Converted::NotCurrent { revision });
             }
             fresh = Fresh::Now;
             continue;
         };
+
         let grant = |token, upgraded, mode: LockMode| {
             let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
             grant_of(root, &held.owner, &spec, upgraded, token)
         };
-        let as_it_is = grant(held.token, held.upgraded, held.holding.mode());
         if held.holding.mode() == LockMode::Permits {
-            let text = format!("token {token} of {name:?} stands for permits, which have no other mode");
+            let text = format!("token {token} of lock {name:?} has mode PERMITS, which cannot be converted");
             return Err(Refusal::new(Reason::WrongMode, text).into());
         }
-        // An answer without a transaction must rest on a state read after the call began.
-        let same = held.holding.mode() == mode;
-        if same || mode == LockMode::Exclusive && (seen.record.holders > 1 || seen.record.delay_lease != 0) {
+
+        // A response without a transaction must be based on a linearizable read.
+        let has_mode = held.holding.mode() == mode;
+        let is_upgrade = mode == LockMode::Exclusive;
+        let is_blocked = is_upgrade && (stored.record.holders > 1 || stored.record.delay_lease != 0);
+        if has_mode || is_blocked {
             if fresh != Fresh::Now {
                 fresh = Fresh::Now;
                 continue;
             }
-            let grant = as_it_is;
-            let busy = !same;
-            return Ok(if busy {
-                Converted::Busy { grant, revision }
-            } else {
-                Converted::Granted { grant, revision }
-            });
+            let grant = grant(held.token, held.upgraded, held.holding.mode());
+            if has_mode {
+                return Ok(Converted::Granted { grant, revision });
+            }
+            return Ok(Converted::Busy { grant, revision });
         }
-        let (step, more) =
-            plan(primitives, root, name, seen, &held, mode, unix_ms, Fresh::Since(revision)).await?;
+
+        let (step, needs_reconcile) =
+            plan(primitives, root, name, stored, &held, mode, unix_ms, Fresh::Since(revision)).await?;
         fresh = Fresh::Now;
         match step.run(primitives).await {
             Ok(Ran::Done(revision)) => {
-                if more {
+                if needs_reconcile {
                     reconcile(primitives, root, name, unix_ms).await?;
                 }
-                let up = mode == LockMode::Exclusive;
-                let token = if up { revision } else { held.token };
-                return Ok(Converted::Granted { grant: grant(token, held.upgraded != up, mode), revision });
+                // An upgrade moves the grant to the other holder key, which gives it a new token.
+                let token = if is_upgrade { revision } else { held.token };
+                let upgraded = held.upgraded != is_upgrade;
+                return Ok(Converted::Granted { grant: grant(token, upgraded, mode), revision });
             }
             Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => {}
             Err(failure) => return Err(failure.into()),
@@ -106,25 +114,28 @@ async fn held<P: Primitives>(
     name: &str,
     token: i64,
     owner: Option<&Owner>,
-    seen: &Seen,
+    stored: &Seen,
     fresh: Fresh,
 ) -> Result<Option<Grant>, Failure> {
     let exclusive =
-        seen.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
+        stored.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
     let owner = owner.or(exclusive.as_ref());
-    let same = find_by_token(primitives, root, name, token, owner, fresh).await?;
-    if same.is_some() || exclusive.is_none() {
-        return Ok(same);
+
+    let exact_match = find_by_token(primitives, root, name, token, owner, fresh).await?;
+    if exact_match.is_some() || exclusive.is_none() {
+        return Ok(exact_match);
     }
+
     Ok(find(primitives, root, name, owner, fresh, |held| held.holding.converted_from == token).await?.pop())
 }
 
-#[expect(clippy::too_many_arguments, reason = "what a transition depends on, at its only call")]
+/// Builds the transaction, and returns whether more waiters can be granted the lock after it.
+#[expect(clippy::too_many_arguments, reason = "the inputs of one transition, with a single caller")]
 async fn plan<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    seen: Seen,
+    stored: Seen,
     held: &Grant,
     mode: LockMode,
     unix_ms: i64,
@@ -133,21 +144,26 @@ async fn plan<P: Primitives>(
     let mut plan = Plan::new(primitives, root, unix_ms);
     // The holder key is written from what was read, so a new request to release would be lost.
     plan.step().value_is(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
-    plan.take_in(name, seen, fresh).await?;
+    plan.take_in(name, stored, fresh).await?;
+
+    // An upgrade replaces the holder key.
     if mode == LockMode::Exclusive {
         let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
-        let terms = LockHolding { converted_from: held.token, ..held.holding.clone() };
+        let template = LockHolding { converted_from: held.token, ..held.holding.clone() };
         plan.release(name, held);
-        plan.hold(name, &held.owner, &spec, &terms, !held.upgraded);
+        plan.hold(name, &held.owner, &spec, &template, !held.upgraded);
         return Ok((plan.finish(), false));
     }
+
+    // A downgrade keeps the key, and may admit shared waiters.
     let holding = LockHolding { mode: mode.into(), ..held.holding.clone() };
     let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
     plan.step().created(key.clone(), held.token);
     plan.step().rewrite(key, &holding);
     plan.forget(name, &held.owner, LockMode::Exclusive, 0);
     plan.count_in(name, &held.owner, &holding, 0, held.upgraded);
+
     plan.promote(name).await?;
-    let more = plan.record(name).more;
-    Ok((plan.finish(), more))
+    let needs_reconcile = plan.record(name).more;
+    Ok((plan.finish(), needs_reconcile))
 }

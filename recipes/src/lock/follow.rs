@@ -58,6 +58,7 @@ pub fn follow<P: Primitives>(
 ) -> Result<AcquireProgress<P>, Error> {
     check::name("lock", name)?;
     owner.check()?;
+
     let spec = [LockSpec { name: name.to_owned(), ..LockSpec::default() }];
     let primitives = primitives.clone();
     let root = root.clone();
@@ -77,8 +78,8 @@ impl<P: Primitives> AcquireProgress<P> {
                 State::Over => return Ok(None),
                 State::Look(fresh) => {
                     let fresh = *fresh;
-                    if let Some(turn) = self.look(fresh, None).await? {
-                        return Ok(Some(turn));
+                    if let Some(update) = self.look(fresh, None).await? {
+                        return Ok(Some(update));
                     }
                     continue;
                 }
@@ -92,17 +93,18 @@ impl<P: Primitives> AcquireProgress<P> {
                 }
                 Err(failure) => return Err(failure),
             };
+
             for event in &change.events {
-                if let Some(word) = self.word(event)? {
-                    return Ok(Some((AcquireState::ReleaseRequested(word), change.revision)));
+                if let Some(request) = self.word(event)? {
+                    return Ok(Some((AcquireState::ReleaseRequested(request), change.revision)));
                 }
-                let gone = event.r#type() == EventType::Delete;
-                let before = gone
-                    .then(|| std::mem::replace(&mut self.state, State::Look(Fresh::Since(change.revision))));
-                if let Some(before) = before
-                    && let Some(turn) = self.look(Fresh::Since(change.revision), Some(before)).await?
-                {
-                    return Ok(Some(turn));
+
+                if event.r#type() == EventType::Delete {
+                    let fresh = Fresh::Since(change.revision);
+                    let previous = std::mem::replace(&mut self.state, State::Look(fresh));
+                    if let Some(update) = self.look(fresh, Some(previous)).await? {
+                        return Ok(Some(update));
+                    }
                 }
             }
         }
@@ -115,77 +117,84 @@ impl<P: Primitives> AcquireProgress<P> {
         else {
             return Ok(None);
         };
+
         let holding: LockHolding = decode(kv)?;
-        let before = std::mem::replace(&mut held.holding, holding).release_requested;
-        Ok(held.holding.release_requested.clone().filter(|word| before.as_ref() != Some(word)))
+        let previous = std::mem::replace(&mut held.holding, holding).release_requested;
+        Ok(held.holding.release_requested.clone().filter(|request| previous.as_ref() != Some(request)))
     }
 
-    /// Reads the current state and returns it if it differs from `before`.
+    /// Reads the current state and returns it if it differs from `previous`.
     async fn look(
         &mut self,
         fresh: Fresh,
-        before: Option<State<P>>,
+        previous: Option<State<P>>,
     ) -> Result<Option<(AcquireState, i64)>, Failure> {
         let (claimed, revision) = claim(&self.primitives, &self.root, &self.owner, &self.spec, fresh).await?;
         let keys = Keys::new(&self.root, &self.spec[0].name);
-        let turn = match claimed {
+
+        let update = match claimed {
             Claim::Held(held) => {
                 let grant = grants_of(&self.root, &self.spec, &held).remove(0);
                 let held = held
                     .into_iter()
                     .next()
-                    .ok_or_else(|| Failure::Invalid("a grant without a holder".into()))?;
+                    .ok_or_else(|| Failure::Invalid("the grant has no holder".into()))?;
                 let key = keys.holder(&held.owner, held.upgraded);
                 let changes = self.primitives.watch(key, Vec::new(), revision + 1).await?;
+
                 let request = held.holding.release_requested.clone();
                 self.pending = request.map(|request| (AcquireState::ReleaseRequested(request), revision));
                 self.state = State::Holding { held, changes };
                 AcquireState::Granted(grant)
             }
-            Claim::Waiting(place) => {
-                let key = keys.queued(&place.number, &self.owner);
+            Claim::Waiting(waiter) => {
+                let key = keys.queued(&waiter.number, &self.owner);
                 let changes = self.primitives.watch(key, Vec::new(), revision + 1).await?;
-                let same = matches!(&before, Some(State::Waiting { number, .. }) if *number == place.number);
-                self.state = State::Waiting { number: place.number.clone(), changes };
-                if same {
+                let unchanged =
+                    matches!(&previous, Some(State::Waiting { number, .. }) if *number == waiter.number);
+                self.state = State::Waiting { number: waiter.number.clone(), changes };
+                if unchanged {
                     return Ok(None);
                 }
-                AcquireState::Queued(place)
+                AcquireState::Queued(waiter)
             }
             Claim::Nothing | Claim::Mixed => {
-                let ended = self.end(before, Fresh::Since(revision)).await?;
+                let ended = self.end(previous, Fresh::Since(revision)).await?;
                 self.state = State::Over;
                 AcquireState::Ended(ended)
             }
         };
-        Ok(Some((turn, revision)))
+
+        Ok(Some((update, revision)))
     }
 
     /// Determines how the previous state ended.
-    async fn end(&self, before: Option<State<P>>, fresh: Fresh) -> Result<Ended, Failure> {
-        let token = match before {
-            None | Some(State::Look(_) | State::Over) => 0,
-            Some(State::Waiting { .. }) => 0,
+    async fn end(&self, previous: Option<State<P>>, fresh: Fresh) -> Result<Ended, Failure> {
+        let token = match previous {
+            None | Some(State::Look(_) | State::Waiting { .. } | State::Over) => 0,
             Some(State::Holding { ref held, .. }) => held.token,
         };
-        let how = |how: End| Ended { how: how.into(), token, ..Ended::default() };
+        let ended_as = |how: End| Ended { how: how.into(), token, ..Ended::default() };
+
         let key = Keys::new(&self.root, &self.spec[0].name).broken(&self.owner);
         let mut found = Reads::default().key(key).run(&self.primitives, fresh).await?;
         if let Some(kv) = found.take_one() {
             let broken: LockBroken = decode(&kv)?;
-            if broken.token == token || before.is_none() {
+            if broken.token == token || previous.is_none() {
                 let LockBroken { token, reason, by, .. } = broken;
                 return Ok(Ended { how: End::Broken.into(), token, reason, by });
             }
         }
+
         if let Some(ended) = session::ended(&self.primitives, &self.root, self.owner.session).await? {
             let closed = ended.how() == ended::How::Closed;
-            let end = how(if closed { End::Closed } else { End::Killed });
+            let end = ended_as(if closed { End::Closed } else { End::Killed });
             return Ok(Ended { reason: ended.reason, by: ended.by, ..end });
         }
+
         if self.primitives.time_to_live(self.owner.session).await?.is_none() {
-            return Ok(how(End::Expired));
+            return Ok(ended_as(End::Expired));
         }
-        Ok(how(if before.is_some() { End::Released } else { End::Nothing }))
+        Ok(ended_as(if previous.is_some() { End::Released } else { End::Nothing }))
     }
 }

@@ -39,54 +39,59 @@ pub async fn inspect<P: Primitives>(
 ) -> Result<Inspected, Error> {
     check::name("lock", name)?;
     let limit = if limit <= 0 { LIMIT } else { limit.min(LIMIT_MAX) };
+
     let keys = Keys::new(root, name);
-    let (seen, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+    let (stored, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
     let fresh = Fresh::Since(revision);
     let mut reads = Reads::default().key(keys.policy());
-    if !seen.record.line.is_empty() {
-        reads = reads.range(keys.queue_from(&seen.record.line), limit);
+    if !stored.record.line.is_empty() {
+        reads = reads.range(keys.queue_from(&stored.record.line), limit);
     }
     let mut found = reads.run(primitives, fresh).await?;
     let policy = policy_of(found.take_one().as_ref())?;
     let waiters = found.take().iter().map(|kv| waiter(root, kv)).collect::<Result<_, _>>()?;
-    let mut lock = of_record(primitives, root, name, &seen.record).await?;
-    let mut holders = holders(primitives, root, name, &seen.record, limit, fresh).await?;
+
+    let mut lock = of_record(primitives, root, name, &stored.record).await?;
+    let mut holders = read_holders(primitives, root, name, &stored.record, limit, fresh).await?;
     for holder in &mut holders {
-        if let Some(left) = primitives.time_to_live(holder.session_id).await? {
-            (holder.remaining_s, holder.ttl_s) = (left.remaining_s, left.granted_s);
+        if let Some(ttl) = primitives.time_to_live(holder.session_id).await? {
+            (holder.remaining_s, holder.ttl_s) = (ttl.remaining_s, ttl.granted_s);
         }
     }
+
     for holder in &mut lock.revoked {
         let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
         holder.remaining_s =
             super::revocation_wait_s(primitives, root, name, holder.token, Some(&owner)).await?;
     }
     if let Some(delay) = &mut lock.delay {
-        let left = primitives.time_to_live(seen.record.delay_lease).await?;
-        delay.remaining_s = left.map_or(0, |left| left.remaining_s);
+        let ttl = primitives.time_to_live(stored.record.delay_lease).await?;
+        delay.remaining_s = ttl.map_or(0, |ttl| ttl.remaining_s);
     }
+
     Ok(Inspected { lock, holders, waiters, policy, revision })
 }
 
 /// Returns a short description from this member's state, for a client that has to wait.
 pub async fn summary<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<LockSummary, Failure> {
-    let (seen, revision) = Seen::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
-    let mut lock = of_record(primitives, root, name, &seen.record).await?;
-    let most = SUMMARY_HOLDERS_MAX as i64;
-    lock.holders = holders(primitives, root, name, &seen.record, most, Fresh::Since(revision)).await?;
+    let (stored, revision) = Seen::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
+    let mut lock = of_record(primitives, root, name, &stored.record).await?;
+    let limit = SUMMARY_HOLDERS_MAX as i64;
+    lock.holders =
+        read_holders(primitives, root, name, &stored.record, limit, Fresh::Since(revision)).await?;
     Ok(lock)
 }
 
-/// Returns the number of waiters before this place.
+/// Returns the number of waiters before this position.
 pub async fn ahead<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     number: &str,
 ) -> Result<i64, Failure> {
-    let (seen, _) = Seen::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
+    let (stored, _) = Seen::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
     let keys = Keys::new(root, name);
-    count(primitives, keys.queue_from(&seen.record.line).0, keys.queue_from(number).0).await
+    count(primitives, keys.queue_from(&stored.record.line).0, keys.queue_from(number).0).await
 }
 
 async fn of_record<P: Primitives>(
@@ -130,7 +135,7 @@ async fn count<P: Primitives>(primitives: &P, from: Vec<u8>, to: Vec<u8>) -> Res
     Ok(primitives.range(range).await?.count)
 }
 
-async fn holders<P: Primitives>(
+async fn read_holders<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
@@ -147,9 +152,10 @@ async fn holders<P: Primitives>(
         None if record.holders == 0 => return Ok(Vec::new()),
         None => Reads::default().range(keys.holders(false), limit).range(keys.holders(true), limit),
     };
+
     let mut found = reads.run(primitives, fresh).await?;
-    let all = found.take().into_iter().chain(found.take()).take(limit as usize);
-    let mut holders = all.map(|kv| holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
+    let kvs = found.take().into_iter().chain(found.take()).take(limit as usize);
+    let mut holders = kvs.map(|kv| holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
     holders.sort_by_key(|holder| holder.token);
     Ok(holders)
 }

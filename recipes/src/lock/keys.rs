@@ -80,7 +80,7 @@ impl<'a> Keys<'a> {
         self.root.key(&[KIND, self.name, "queue", number, &hexadecimal(owner.session), &owner.id])
     }
 
-    /// Returns the position in the queue at which the places with this number begin.
+    /// Returns the position in the queue at which the waiters with this number begin.
     pub fn queue_at(&self, number: &str) -> Vec<u8> {
         self.root.key(&[KIND, self.name, "queue", number])
     }
@@ -99,8 +99,8 @@ impl<'a> Keys<'a> {
         self.root.below(&[KIND, self.name, "mark"])
     }
 
-    fn of_owner(&self, what: &str, owner: &Owner) -> Vec<u8> {
-        self.root.key(&[KIND, self.name, what, &hexadecimal(owner.session), &owner.id])
+    fn of_owner(&self, kind: &str, owner: &Owner) -> Vec<u8> {
+        self.root.key(&[KIND, self.name, kind, &hexadecimal(owner.session), &owner.id])
     }
 }
 
@@ -111,6 +111,7 @@ pub fn part(root: &Root, key: &[u8]) -> Option<(String, Part)> {
     if kind != KIND {
         return None;
     }
+
     let (name, rest) = rest.split_first()?;
     let rest: Vec<&str> = rest.iter().map(String::as_str).collect();
     let part = match rest[..] {
@@ -143,12 +144,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_says_what_it_is() {
+    fn keys_parse_back_to_their_roles() {
         let root = Root::server();
         let keys = Keys::new(&root, "jobs/nightly");
         let owner = Owner { session: -7, id: "a/b%".into() };
         let number = hexadecimal(812);
         let queued = Part::Queued { number: number.clone(), owner: owner.clone() };
+
         for (key, expected) in [
             (keys.state(), Part::State),
             (keys.delay(), Part::Delay),
@@ -163,19 +165,25 @@ mod tests {
         ] {
             assert_eq!(part(&root, &key), Some(("jobs/nightly".to_owned(), expected)));
         }
+
         assert_eq!(part(&root, b"/_tenure/lock/a/queue/1"), None);
         assert_eq!(part(&root, b"/_tenure/election/a/state"), None);
     }
 
     #[test]
-    fn the_queue_is_in_the_order_of_its_numbers() {
+    fn queue_keys_sort_by_number() {
         let root = Root::server();
         let keys = Keys::new(&root, "a");
         let owner = Owner { session: 1, id: "x".into() };
-        let at = |number: i64| keys.queued(&hexadecimal(number), &owner);
+        let key = |number: i64| keys.queued(&hexadecimal(number), &owner);
         let (from, to) = keys.queue_from(&hexadecimal(16));
+
         assert!(
-            at(15) < from && from < at(16) && at(16) < at(255) && at(255) < at(i64::MAX) && at(i64::MAX) < to
+            key(15) < from
+                && from < key(16)
+                && key(16) < key(255)
+                && key(255) < key(i64::MAX)
+                && key(i64::MAX) < to
         );
     }
 }

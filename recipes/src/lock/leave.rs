@@ -1,4 +1,4 @@
-//! Ends a grant by its token, or gives up a place in the queue. The next waiter is granted the lock
+//! Ends a grant by its token, or leaves the queue. The next waiter is granted the lock
 //! in the same revision.
 
 use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
@@ -55,7 +55,8 @@ pub async fn leave<P: Primitives>(
 ) -> Result<bool, Error> {
     owner.check()?;
     names.iter().try_for_each(|name| check::name("lock", name))?;
-    let mut left = false;
+
+    let mut existed = false;
     for name in names {
         let spec = [LockSpec { name: name.clone(), ..LockSpec::default() }];
         for attempt in 0..TRIES_MAX {
@@ -65,26 +66,26 @@ pub async fn leave<P: Primitives>(
                     let token = held.first().map_or(0, |held| held.token);
                     release(primitives, root, name, token, Some(owner), unix_ms).await?;
                 }
-                Claim::Waiting(place) => {
-                    if announce_leaving(primitives, root, &place).await? {
-                        give_up(primitives, root, &place, attempt, unix_ms).await?;
+                Claim::Waiting(waiter) => {
+                    if announce_leaving(primitives, root, &waiter).await? {
+                        give_up(primitives, root, &waiter, attempt, unix_ms).await?;
                     }
                 }
             }
-            left = true;
+            existed = true;
         }
     }
-    Ok(left)
+    Ok(existed)
 }
 
-/// Tells calls that wait for this place not to join the queue again, as they do after [`abandon`].
-/// Returns false if the place must be read again.
+/// Marks the waiter as leaving, so that its pending calls do not rejoin the queue as they do after
+/// [`abandon`]. Returns false if the waiter must be read again.
 async fn announce_leaving<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
+    waiter: &QueuePlace,
 ) -> Result<bool, Failure> {
-    let Some(entry) = queue_entry(primitives, root, place).await? else { return Ok(false) };
+    let Some(entry) = queue_entry(primitives, root, waiter).await? else { return Ok(false) };
     if entry.queued.leaving {
         return Ok(true);
     }
@@ -95,27 +96,27 @@ async fn announce_leaving<P: Primitives>(
     Ok(matches!(step.run(primitives).await?, Ran::Done(_)))
 }
 
-/// Gives up the place of a caller that disconnected. A grant that was made meanwhile stays, because
+/// Dequeues a caller that disconnected. A grant that was made meanwhile stays, because
 /// the caller may return with another call.
 pub async fn abandon<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
+    waiter: &QueuePlace,
     unix_ms: i64,
 ) -> Result<Waited, Failure> {
     for attempt in 0..TRIES_MAX {
-        let (claimed, revision) = claim(primitives, root, &place.owner, &place.locks, Fresh::Now).await?;
+        let (claimed, revision) = claim(primitives, root, &waiter.owner, &waiter.locks, Fresh::Now).await?;
         match claimed {
-            Claim::Waiting(now) if now.number == place.number => {
-                give_up(primitives, root, &now, attempt, unix_ms).await?;
+            Claim::Waiting(current) if current.number == waiter.number => {
+                give_up(primitives, root, &current, attempt, unix_ms).await?;
             }
             Claim::Held(held) => {
-                return Ok(Waited::Granted { grants: grants_of(root, &place.locks, &held), revision });
+                return Ok(Waited::Granted { grants: grants_of(root, &waiter.locks, &held), revision });
             }
             Claim::Nothing | Claim::Waiting(_) | Claim::Mixed => return Ok(Waited::Gone { revision }),
         }
     }
-    Err(crowded(&place.locks[0].name))
+    Err(crowded(&waiter.locks[0].name))
 }
 
 struct Call<'a, P> {
@@ -131,27 +132,29 @@ struct Call<'a, P> {
 impl<P: Primitives> Call<'_, P> {
     async fn end(&self) -> Result<Option<i64>, Error> {
         let mut fresh = Fresh::Any;
-        let mut perhaps = false;
+        let mut maybe_committed = false;
+
         for _ in 0..TRIES_MAX {
-            let (seen, revision) = Seen::read(self.primitives, &self.keys(), fresh).await?;
-            let Some(held) = self.find(&seen, fresh == Fresh::Any, Fresh::Since(revision)).await? else {
+            let (stored, revision) = Seen::read(self.primitives, &self.keys(), fresh).await?;
+            let Some(held) = self.find(&stored, fresh == Fresh::Any, Fresh::Since(revision)).await? else {
                 if fresh == Fresh::Any {
                     fresh = Fresh::Now;
                     continue;
                 }
                 // If a response was lost, that transaction most likely ended the grant.
-                return Ok(perhaps.then_some(revision));
+                return Ok(maybe_committed.then_some(revision));
             };
-            let (step, more) = self.plan(seen, &held, Fresh::Since(revision)).await?;
+
+            let (step, needs_reconcile) = self.plan(stored, &held, Fresh::Since(revision)).await?;
             match step.run(self.primitives).await {
                 Ok(Ran::Done(revision)) => {
-                    if more {
+                    if needs_reconcile {
                         reconcile(self.primitives, self.root, self.name, self.unix_ms).await?;
                     }
                     return Ok(Some(revision));
                 }
                 Ok(Ran::Overtaken) => {}
-                Ok(Ran::Unknown) => perhaps = true,
+                Ok(Ran::Unknown) => maybe_committed = true,
                 // The session of the holder or of a waiter has just ended.
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
@@ -162,49 +165,46 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     /// Builds the transaction, and returns whether more waiters can be granted the lock after it.
-    async fn plan(&self, seen: Seen, held: &Grant, fresh: Fresh) -> Result<(Step, bool), Failure> {
+    async fn plan(&self, stored: Seen, held: &Grant, fresh: Fresh) -> Result<(Step, bool), Failure> {
         let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
-        plan.take_in(self.name, seen, fresh).await?;
+        plan.take_in(self.name, stored, fresh).await?;
         plan.release(self.name, held);
         if held.holding.acquisition_id != 0 && held.holding.acquisition_id != self.acquisition_id {
             tracking::notify(plan.step(), self.root, held.owner.session);
         }
 
         plan.promote(self.name).await?;
-        let more = plan.record(self.name).more;
-        Ok((plan.finish(), more))
+        let needs_reconcile = plan.record(self.name).more;
+        Ok((plan.finish(), needs_reconcile))
     }
 
-    /// Finds the holder with this token. With `trust`, an exclusive holder is assumed to have it,
-    /// and the transaction verifies this.
-    async fn find(&self, seen: &Seen, trust: bool, fresh: Fresh) -> Result<Option<Grant>, Failure> {
-        let keys = self.keys();
-        if let Some(id) = &seen.record.exclusive {
-            let owner = Owner { session: id.session, id: id.owner.clone() };
-            if self.owner.is_some_and(|meant| *meant != owner) {
-                return Ok(None);
+    /// Finds the holder with this token. With `optimistic`, an exclusive holder is assumed to have
+    /// it, and the transaction verifies this.
+    async fn find(&self, stored: &Seen, optimistic: bool, fresh: Fresh) -> Result<Option<Grant>, Failure> {
+        let Some(id) = &stored.record.exclusive else {
+            return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, fresh).await;
+        };
+        let owner = Owner { session: id.session, id: id.owner.clone() };
+        if self.owner.is_some_and(|requested| *requested != owner) {
+            return Ok(None);
+        }
+
+        let holding = if optimistic {
+            LockHolding {
+                mode: LockMode::Exclusive.into(),
+                acquisition_id: id.acquisition_id,
+                ..LockHolding::default()
             }
-            if trust {
-                let holding = LockHolding {
-                    mode: LockMode::Exclusive.into(),
-                    acquisition_id: id.acquisition_id,
-                    ..LockHolding::default()
-                };
-                return Ok(Some(Grant { owner, upgraded: id.upgraded, token: self.token, holding }));
-            }
-            let key = keys.holder(&owner, id.upgraded);
+        } else {
+            let key = self.keys().holder(&owner, id.upgraded);
             let mut found = Reads::default().key(key).run(self.primitives, fresh).await?;
             let Some(kv) = found.take_one().filter(|kv| kv.create_revision == self.token) else {
                 return Ok(None);
             };
-            return Ok(Some(Grant {
-                owner,
-                upgraded: id.upgraded,
-                token: self.token,
-                holding: decode(&kv)?,
-            }));
-        }
-        find_by_token(self.primitives, self.root, self.name, self.token, self.owner, fresh).await
+            decode(&kv)?
+        };
+
+        Ok(Some(Grant { owner, upgraded: id.upgraded, token: self.token, holding }))
     }
 
     fn keys(&self) -> Keys<'_> {
@@ -225,7 +225,7 @@ pub(super) async fn find_by_token<P: Primitives>(
     let mut found = find(primitives, root, name, owner, fresh, |held| held.token == token).await?;
     if found.len() > 1 {
         let text = format!(
-            "{} hold {name:?} by token {token}; send session and owner id to say who is meant",
+            "{} holders of lock {name:?} have token {token}; specify the session and owner id",
             found.len()
         );
         return Err(Failure::Invalid(text));
@@ -233,14 +233,14 @@ pub(super) async fn find_by_token<P: Primitives>(
     Ok(found.pop())
 }
 
-/// Returns the holders that `wanted` accepts, among one owner's or all.
+/// Returns the holders that `predicate` accepts, among one owner's or all.
 pub(super) async fn find<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     owner: Option<&Owner>,
     fresh: Fresh,
-    wanted: impl Fn(&Grant) -> bool,
+    predicate: impl Fn(&Grant) -> bool,
 ) -> Result<Vec<Grant>, Failure> {
     let keys = Keys::new(root, name);
     let mut reads = Reads::default();
@@ -251,11 +251,12 @@ pub(super) async fn find<P: Primitives>(
         };
     }
     let mut found = reads.run(primitives, fresh).await?;
+
     let mut holders = Vec::new();
     for kv in found.take().into_iter().chain(found.take()) {
         if let Some((_, Part::Holder { owner, upgraded })) = part(root, &kv.key) {
             let held = Grant { owner, upgraded, token: kv.create_revision, holding: decode(&kv)? };
-            if wanted(&held) {
+            if predicate(&held) {
                 holders.push(held);
             }
         }
@@ -268,12 +269,12 @@ pub(super) async fn find<P: Primitives>(
 async fn give_up<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
+    waiter: &QueuePlace,
     attempt: usize,
     unix_ms: i64,
 ) -> Result<(), Failure> {
-    if remove_place(primitives, root, place, attempt, unix_ms).await? {
-        for spec in &place.locks {
+    if remove_place(primitives, root, waiter, attempt, unix_ms).await? {
+        for spec in &waiter.locks {
             reconcile(primitives, root, &spec.name, unix_ms).await?;
         }
     }
@@ -284,37 +285,43 @@ async fn give_up<P: Primitives>(
 pub(super) async fn remove_place<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
+    waiter: &QueuePlace,
     attempt: usize,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
     /// In a fast-moving queue the waiters before this one disappear between read and transaction.
-    /// After this many attempts the place is given up without comparing them, and the queue is
+    /// After this many attempts the waiter is removed without comparing them, and the queue is
     /// checked for a waiter whose turn has come.
-    const IN_SIGHT_MAX: usize = 8;
-    let fresh = Fresh::Since(place.revision);
+    const STRICT_ATTEMPTS: usize = 8;
+
+    let fresh = Fresh::Since(waiter.revision);
     let mut plan = Plan::new(primitives, root, unix_ms);
-    let mut heads = Vec::new();
-    for spec in &place.locks {
+    let mut locks_to_promote = Vec::new();
+    for spec in &waiter.locks {
         plan.look(&spec.name, fresh).await?;
     }
-    for spec in &place.locks {
-        let key = Keys::new(root, &spec.name).queued(&place.number, &place.owner);
+
+    for spec in &waiter.locks {
+        let key = Keys::new(root, &spec.name).queued(&waiter.number, &waiter.owner);
         let mut found = Reads::default().key(key).run(primitives, fresh).await?;
         let Some(kv) = found.take_one() else { return Ok(false) };
         plan.leave(&spec.name, &Entry::of(root, &kv)?);
+
+        // Only the departure of a queue's head can make a grant due.
         match plan.head(&spec.name) {
-            Some(head) if head.owner != place.owner => {
-                if attempt < IN_SIGHT_MAX {
+            Some(head) if head.owner != waiter.owner => {
+                if attempt < STRICT_ATTEMPTS {
                     plan.stands(&head);
                 }
             }
-            _ => heads.push(spec.name.clone()),
+            _ => locks_to_promote.push(spec.name.clone()),
         }
     }
-    for name in &heads {
+
+    for name in &locks_to_promote {
         plan.promote(name).await?;
     }
+
     match plan.finish().run(primitives).await {
         Ok(Ran::Done(_)) => Ok(true),
         Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => Ok(false),

@@ -45,14 +45,18 @@ pub async fn list<P: Primitives>(
 ) -> Result<(Vec<LockSummary>, bool, i64), Failure> {
     let limit = if limit <= 0 { PAGE } else { limit.min(PAGE_MAX) } as usize;
     let (_, end) = root.below(&[KIND]);
-    let begin = root.key(&[KIND, prefix]);
-    let mut from = if after.is_empty() { begin } else { begin.max(root.below(&[KIND, after]).1) };
+    let start = root.key(&[KIND, prefix]);
+    let mut from = if after.is_empty() { start } else { start.max(root.below(&[KIND, after]).1) };
+
     let mut locks = Vec::new();
     let mut revision = 0;
     let mut fresh = Fresh::Now;
     loop {
+        // Read one key to find the next lock's name.
         let mut found = Reads::default().range((from, end.clone()), 1).run(primitives, fresh).await?;
-        (revision, fresh) = (revision.max(found.revision), Fresh::Since(found.revision));
+        revision = revision.max(found.revision);
+        fresh = Fresh::Since(found.revision);
+
         let next = found
             .take_one()
             .and_then(|kv| root.segments(&kv.key))
@@ -60,12 +64,14 @@ pub async fn list<P: Primitives>(
         let Some(name) = next.filter(|name| name.starts_with(prefix)) else {
             return Ok((locks, false, revision));
         };
+
         let lock = summary(primitives, root, &name).await?;
         from = root.below(&[KIND, &name]).1;
         // Skip locks that only have a policy.
         if lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none() {
             continue;
         }
+
         if locks.len() == limit {
             return Ok((locks, true, revision));
         }
@@ -83,6 +89,7 @@ impl Overview {
         let mut overview = Overview::default();
         let mut key = from;
         let mut revision = 0;
+
         loop {
             let range = RangeRequest {
                 key: key.clone().into(),
@@ -91,14 +98,16 @@ impl Overview {
                 revision,
                 ..RangeRequest::default()
             };
-            let answer = primitives.range(range).await?;
+            let response = primitives.range(range).await?;
             if revision == 0 {
-                revision = answer.header.map_or(0, |header| header.revision);
+                revision = response.header.map_or(0, |header| header.revision);
             }
-            for kv in &answer.kvs {
+
+            for kv in &response.kvs {
                 overview.put(root, kv)?;
             }
-            let Some(last) = answer.kvs.last().filter(|_| answer.more) else {
+
+            let Some(last) = response.kvs.last().filter(|_| response.more) else {
                 return Ok((overview, revision));
             };
             key = [&last.key[..], &[0]].concat();
@@ -127,6 +136,7 @@ impl Overview {
         let Some(lock) = self.locks.get(name) else { return brief(name, &LockRecord::default()) };
         let mut summary = brief(name, lock.record.as_ref().unwrap_or(&LockRecord::default()));
         summary.waiter_count = lock.waiters.len() as i64;
+
         let mut holders: Vec<&LockHolder> = lock.holders.values().collect();
         holders.sort_by_key(|holder| holder.token);
         summary.holders = holders.into_iter().take(SUMMARY_HOLDERS_MAX).cloned().collect();
@@ -136,11 +146,12 @@ impl Overview {
 
     fn put(&mut self, root: &Root, kv: &KeyValue) -> Result<Option<String>, Failure> {
         let Some((name, part)) = part(root, &kv.key) else { return Ok(None) };
-        let shows =
+        let affects_summary =
             matches!(part, Part::State | Part::Holder { .. } | Part::Revoked(_) | Part::Queued { .. });
-        if !shows {
+        if !affects_summary {
             return Ok(None);
         }
+
         let lock = self.locks.entry(name.clone()).or_default();
         match part {
             Part::State => lock.record = Some(decode(kv)?),
@@ -161,6 +172,7 @@ impl Overview {
     fn delete(&mut self, root: &Root, key: &[u8]) -> Option<String> {
         let (name, part) = part(root, key)?;
         let lock = self.locks.get_mut(&name)?;
+
         match part {
             Part::State => lock.record = None,
             Part::Revoked(owner) => {
@@ -174,6 +186,7 @@ impl Overview {
             }
             Part::Mark(_) | Part::Place(_) | Part::Broken(_) | Part::Delay | Part::Policy => return None,
         }
+
         if *lock == Lock::default() {
             self.locks.remove(&name);
         }

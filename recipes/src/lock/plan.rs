@@ -1,5 +1,5 @@
-//! Plans one transition of a lock, or of several locks that waiters request together: who leaves,
-//! and who is granted the lock in the same revision.
+//! Plans one transition of a lock, or of several locks that waiters request together: the owners
+//! that leave, and the waiters that are granted the lock in the same revision.
 //!
 //! ```text
 //!   state ── line ──► [ 5 ][ 7 ]······[ 12 ][ 12 ]·····►     the queue, ordered by the revision that each waiter
@@ -10,8 +10,8 @@
 //! transition safe although the state may change between read and transaction:
 //!
 //! - A change of the lock's record requires that the record is still the one that was read.
-//! - Removing waiters requires that no one stands before them, counted from the line.
-//! - Joining the queue requires that the line has not passed the new place, and that the lock is
+//! - Removing waiters requires that no waiter precedes them, counted from the line.
+//! - Joining the queue requires that the line has not passed the new position, and that the lock is
 //!   still taken.
 //! - A transition that leaves a waiter at the head requires that this waiter is still there.
 //!   Otherwise its end, handled while the lock was taken, and a release that still saw it would
@@ -39,6 +39,8 @@ use crate::tracking;
 const GRANTS_MAX: usize = 16;
 /// Maximum number of conditions or changes per transaction. etcd allows 128.
 const SIZE_MAX: usize = 96;
+/// Conditions or changes to reserve for each lock that is granted to a waiter.
+const SIZE_PER_GRANT: usize = 6;
 
 pub struct Plan<'a, P> {
     primitives: &'a P,
@@ -59,7 +61,7 @@ struct LockWork {
     rest: bool,
     /// Number of waiters at the head that this transition removes.
     passed: usize,
-    /// Owner that gives up its place.
+    /// Owner that leaves the queue.
     leaving: Option<Owner>,
     /// Waiter at the head that cannot be granted all its locks.
     blocked: Option<Entry>,
@@ -86,24 +88,33 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
     /// Reads a lock and the head of its queue.
     pub async fn look(&mut self, name: &str, fresh: Fresh) -> Result<&mut LockRecord, Failure> {
-        let (seen, revision) = Seen::read(self.primitives, &Keys::new(self.root, name), fresh).await?;
-        self.take_in(name, seen, Fresh::Since(revision)).await
+        let (stored, revision) = Seen::read(self.primitives, &Keys::new(self.root, name), fresh).await?;
+        self.take_in(name, stored, Fresh::Since(revision)).await
     }
 
     /// Adds a lock whose record has been read already.
     pub async fn take_in(
         &mut self,
         name: &str,
-        seen: Seen,
+        stored: Seen,
         fresh: Fresh,
     ) -> Result<&mut LockRecord, Failure> {
         // Usually one waiter is granted the lock alone, and of the next one only its existence
         // matters.
-        let (first, rest) = self.read_first(name, &seen.record.line, 1, fresh).await?;
-        let record = seen.record.clone();
-        let work =
-            LockWork { seen, record, first, rest, passed: 0, leaving: None, blocked: None, looked: fresh };
-        self.locks.insert(name.to_owned(), work);
+        let (front, has_more) = self.read_first(name, &stored.record.line, 1, fresh).await?;
+
+        let record = stored.record.clone();
+        let lock = LockWork {
+            seen: stored,
+            record,
+            first: front,
+            rest: has_more,
+            passed: 0,
+            leaving: None,
+            blocked: None,
+            looked: fresh,
+        };
+        self.locks.insert(name.to_owned(), lock);
         Ok(self.record(name))
     }
 
@@ -113,8 +124,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
     /// Returns whether the queue was empty when it was read.
     pub fn nobody_waits(&mut self, name: &str) -> bool {
-        let work = self.work(name);
-        work.first.is_empty() && !work.rest
+        let lock = self.work(name);
+        lock.first.is_empty() && !lock.rest
     }
 
     /// Returns the head of the queue as it was read.
@@ -140,23 +151,33 @@ impl<'a, P: Primitives> Plan<'a, P> {
         if mode != LockMode::Exclusive {
             self.step.delete(Keys::new(self.root, name).mark(owner));
         }
+
         let record = self.record(name);
         record.holders = record.holders.saturating_sub(1);
         if mode == LockMode::Permits {
             record.permits_used = record.permits_used.saturating_sub(permits);
         }
         if mode == LockMode::Exclusive {
-            (record.exclusive, record.delay_s) = (None, 0);
+            record.exclusive = None;
+            record.delay_s = 0;
         }
         if record.holders == 0 {
-            (record.mode, record.permits_used) = (LockMode::Exclusive.into(), 0);
+            record.mode = LockMode::Exclusive.into();
+            record.permits_used = 0;
         }
     }
 
     /// Writes the keys of a new grant.
-    pub fn hold(&mut self, name: &str, owner: &Owner, spec: &LockSpec, terms: &LockHolding, upgraded: bool) {
+    pub fn hold(
+        &mut self,
+        name: &str,
+        owner: &Owner,
+        spec: &LockSpec,
+        template: &LockHolding,
+        upgraded: bool,
+    ) {
         let keys = Keys::new(self.root, name);
-        let holding = LockHolding { mode: spec.mode, permits: spec.permits, ..terms.clone() };
+        let holding = LockHolding { mode: spec.mode, permits: spec.permits, ..template.clone() };
         self.step.put(keys.holder(owner, upgraded), &holding, owner.session);
         self.count_in(name, owner, &holding, spec.capacity, upgraded);
     }
@@ -174,6 +195,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             let mark = LockMark { permits: holding.permits, delay_s: holding.delay_s, upgraded };
             self.step.put(Keys::new(self.root, name).mark(owner), &mark, 0);
         }
+
         let record = self.record(name);
         record.holders += 1;
         record.mode = holding.mode;
@@ -187,13 +209,15 @@ impl<'a, P: Primitives> Plan<'a, P> {
             }
             LockMode::Shared => {}
             LockMode::Permits => {
-                record.capacity = if record.capacity > 0 { record.capacity } else { capacity };
+                if record.capacity == 0 {
+                    record.capacity = capacity;
+                }
                 record.permits_used += holding.permits;
             }
         }
     }
 
-    /// Gives up a place in the queue. It must be among the waiters that were read, or
+    /// Removes a waiter from the queue. It must be among the waiters that were read, or
     /// [`Plan::stands`] must name one before it.
     pub fn leave(&mut self, name: &str, entry: &Entry) {
         self.take_out(name, entry);
@@ -213,16 +237,19 @@ impl<'a, P: Primitives> Plan<'a, P> {
         while let Some(name) = due.pop_first() {
             self.record(&name).more = false;
             self.work(&name).blocked = None;
+
             while let Some(entry) = self.next(&name).await? {
                 if self.work(&name).leaving.as_ref() == Some(&entry.owner) {
                     self.pass(&name);
                     continue;
                 }
+
                 let names: Vec<String> = entry.queued.locks.iter().map(|spec| spec.name.clone()).collect();
-                if self.step.size() + 6 * names.len() > SIZE_MAX {
+                if self.step.size() + SIZE_PER_GRANT * names.len() > SIZE_MAX {
                     self.record(&name).more = true;
                     break;
                 }
+
                 if !self.may_be_granted(&name, &entry).await? {
                     // A waiter that can never be served is left to `reconcile`, which removes it.
                     let record = self.record(&name);
@@ -231,6 +258,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
                     self.work(&name).blocked = Some(entry);
                     break;
                 }
+
                 for (spec, name) in entry.queued.locks.iter().zip(&names) {
                     self.grant(name, &entry, spec);
                 }
@@ -242,64 +270,71 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
     /// Returns the transaction for all changed locks.
     pub fn finish(mut self) -> Step {
-        for (name, work) in std::mem::take(&mut self.locks) {
-            self.finish_one(&name, work);
+        for (name, lock) in std::mem::take(&mut self.locks) {
+            self.finish_one(&name, lock);
         }
         self.step
     }
 
-    fn finish_one(&mut self, name: &str, work: LockWork) {
-        let LockWork { seen, mut record, first, rest, passed, blocked, .. } = work;
+    fn finish_one(&mut self, name: &str, lock: LockWork) {
+        let LockWork {
+            seen: stored, mut record, first: front, rest: has_more, passed: removed, blocked, ..
+        } = lock;
         let keys = Keys::new(self.root, name);
-        let nobody = passed == first.len() && !rest && !seen.record.line.is_empty();
+        let queue_drained = removed == front.len() && !has_more && !stored.record.line.is_empty();
+
         // While the lock is held exclusively, the line stays in an empty queue, so that a client
         // that is just joining need not read again. Otherwise it must go: a client with an old
         // state would wait for a lock that is available.
-        let emptied = nobody && record.exclusive.is_none();
+        let closes_queue = queue_drained && record.exclusive.is_none();
         // A grant that does not come from the queue requires an empty queue.
-        let past = nobody && passed == 0 && seen.record.exclusive.is_none();
-        match passed.checked_sub(1).map(|last| &first[last]) {
-            _ if emptied => record.line.clear(),
-            Some(last) => record.line.clone_from(&last.number),
-            None => {}
+        let bypasses_queue = queue_drained && removed == 0 && stored.record.exclusive.is_none();
+
+        let removed = &front[..removed];
+        if closes_queue {
+            record.line.clear();
+        } else if let Some(last) = removed.last() {
+            record.line.clone_from(&last.number);
         }
         if let Some(head) = &blocked {
             record.line.clone_from(&head.number);
         }
-        if record == seen.record {
+        if record == stored.record {
             return;
         }
-        let passed = &first[..passed];
+
         let head = blocked.as_ref();
-        self.nobody_between(&keys, &seen.record.line, passed, head, emptied || past);
-        self.step.unchanged(keys.state(), seen.written);
+        self.nobody_between(&keys, &stored.record.line, removed, head, closes_queue || bypasses_queue);
+        self.step.unchanged(keys.state(), stored.written);
+
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
-        match (idle, seen.written) {
-            (true, 0) => {}
-            (true, _) => self.step.delete(keys.state()),
-            (false, _) => self.step.put(keys.state(), &record, 0),
+        if !idle {
+            self.step.put(keys.state(), &record, 0);
+        } else if stored.written != 0 {
+            self.step.delete(keys.state());
         }
     }
 
     /// Requires that the removed waiters are the first in the queue and `head` follows them, and
-    /// with `empty` that there is no one else.
+    /// with `no_others` that there are no other waiters.
     fn nobody_between(
         &mut self,
         keys: &Keys<'_>,
-        line: &str,
-        passed: &[Entry],
+        queue_start: &str,
+        removed: &[Entry],
         head: Option<&Entry>,
-        empty: bool,
+        no_others: bool,
     ) {
-        if line.is_empty() {
+        if queue_start.is_empty() {
             return;
         }
-        let (mut from, end) = keys.queue_from(line);
-        for entry in passed.iter().chain(head) {
+
+        let (mut from, end) = keys.queue_from(queue_start);
+        for entry in removed.iter().chain(head) {
             self.step.empty(from, entry.key.clone());
             from = [&entry.key[..], &[0]].concat();
         }
-        if empty {
+        if no_others {
             self.step.empty(from, end);
         }
     }
@@ -312,19 +347,21 @@ impl<'a, P: Primitives> Plan<'a, P> {
                 let fresh = self.work(name).looked;
                 self.look(&spec.name, fresh).await?;
             }
-            let turn = match self.next(&spec.name).await? {
-                Some(first) if first.owner != entry.owner || first.number != entry.number => {
+
+            let is_available = match self.next(&spec.name).await? {
+                Some(head) if head.owner != entry.owner || head.number != entry.number => {
                     if spec.name != name {
-                        self.stands(&first);
+                        self.stands(&head);
                     }
                     return Ok(false);
                 }
                 Some(_) => admits(&self.work(&spec.name).record, spec),
-                // The lock is taken. Or the waiter has left that queue, and whoever removed it
-                // there removes it here too.
+                // The lock is taken, or the waiter has left that queue and is being removed from
+                // this one too.
                 None => false,
             };
-            if !turn {
+
+            if !is_available {
                 if spec.name != name {
                     let key = Keys::new(self.root, &spec.name).state();
                     let written = self.work(&spec.name).seen.written;
@@ -339,13 +376,14 @@ impl<'a, P: Primitives> Plan<'a, P> {
     fn grant(&mut self, name: &str, entry: &Entry, spec: &LockSpec) {
         let index = self.work(name).passed;
         // The waiter has a separate key in each lock's queue.
-        let own = self.work(name).first[index].clone();
-        debug_assert!(own.owner == entry.owner, "only who is first is granted a lock");
-        self.take_out(name, &own);
+        let queue_entry = self.work(name).first[index].clone();
+        debug_assert!(queue_entry.owner == entry.owner, "only the head of the queue can be granted the lock");
+        self.take_out(name, &queue_entry);
         self.pass(name);
+
         let LockQueued { delay_s, labels, acquisition_id, locks, .. } = entry.queued.clone();
         let lock_count = if acquisition_id == 0 { 0 } else { locks.len() as u32 };
-        let terms = LockHolding {
+        let template = LockHolding {
             delay_s,
             labels,
             since_unix_ms: self.unix_ms,
@@ -353,7 +391,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             lock_count,
             ..LockHolding::default()
         };
-        self.hold(name, &entry.owner, spec, &terms, false);
+        self.hold(name, &entry.owner, spec, &template, false);
     }
 
     fn take_out(&mut self, name: &str, entry: &Entry) {
@@ -372,45 +410,49 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// Returns the next waiter that this transition has not removed; `None` also if the lock cannot
     /// be granted anyway.
     async fn next(&mut self, name: &str) -> Result<Option<Entry>, Failure> {
-        let work = self.work(name);
-        let taken = work.record.holders > 0 && work.record.mode() == LockMode::Exclusive;
-        if taken || work.record.delay_lease != 0 {
+        let lock = self.work(name);
+        let taken = lock.record.holders > 0 && lock.record.mode() == LockMode::Exclusive;
+        if taken || lock.record.delay_lease != 0 {
             return Ok(None);
         }
-        if work.passed == work.first.len() && work.rest {
-            if work.first.len() > GRANTS_MAX {
-                work.record.more = true;
+
+        if lock.passed == lock.first.len() && lock.rest {
+            if lock.first.len() > GRANTS_MAX {
+                lock.record.more = true;
                 return Ok(None);
             }
-            let line = work.seen.record.line.clone();
-            let looked = work.looked;
-            let passed = work.first.clone();
-            let (first, rest) = self.read_first(name, &line, GRANTS_MAX + 1, looked).await?;
-            let work = self.work(name);
+
+            let queue_start = lock.seen.record.line.clone();
+            let fresh = lock.looked;
+            let removed = lock.first.clone();
+            let (front, has_more) = self.read_first(name, &queue_start, GRANTS_MAX + 1, fresh).await?;
+            let lock = self.work(name);
             // If waiters have appeared before these, the transaction's conditions fail.
-            if first.len() < passed.len() || first[..passed.len()] != passed {
+            if front.len() < removed.len() || front[..removed.len()] != removed {
                 return Ok(None);
             }
-            (work.first, work.rest) = (first, rest);
+            lock.first = front;
+            lock.rest = has_more;
         }
-        let work = self.work(name);
-        Ok(work.first.get(work.passed).cloned())
+
+        let lock = self.work(name);
+        Ok(lock.first.get(lock.passed).cloned())
     }
 
     async fn read_first(
         &self,
         name: &str,
-        line: &str,
+        queue_start: &str,
         limit: usize,
         fresh: Fresh,
     ) -> Result<(Vec<Entry>, bool), Failure> {
         let keys = Keys::new(self.root, name);
-        let found = waiting(self.primitives, &keys, line, limit as i64 + 1, fresh).await?;
+        let found = waiting(self.primitives, &keys, queue_start, limit as i64 + 1, fresh).await?;
         let entries = found.iter().take(limit).map(|kv| Entry::of(self.root, kv));
         Ok((entries.collect::<Result<_, _>>()?, found.len() > limit))
     }
 
     fn work(&mut self, name: &str) -> &mut LockWork {
-        self.locks.get_mut(name).expect("a lock is looked at before it is changed")
+        self.locks.get_mut(name).expect("a lock must be loaded before it is changed")
     }
 }

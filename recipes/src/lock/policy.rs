@@ -15,7 +15,7 @@ use crate::reads::{Fresh, Reads};
 use crate::refusal::Error;
 use crate::step::{Ran, Step};
 
-/// Returns the policy and the revision of the answer. Without a policy, all fields are zero.
+/// Returns the policy and the revision of the read. Without a policy, all fields are zero.
 pub async fn policy<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -35,16 +35,17 @@ pub async fn set_policy<P: Primitives>(
 ) -> Result<i64, Error> {
     check::name("lock", name)?;
     request::policy(policy)?;
+
     for _ in 0..TRIES_MAX {
         let mut plan = Plan::new(primitives, root, 0);
         let keys = Keys::new(root, name);
-        let (seen, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
-        let resizes = policy.capacity > 0 && seen.written != 0;
+        let (stored, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+        let resizes = policy.capacity > 0 && stored.written != 0;
         if policy.capacity > 0 {
-            plan.step().unchanged(keys.state(), seen.written);
+            plan.step().unchanged(keys.state(), stored.written);
         }
 
-        let record = plan.take_in(name, seen, Fresh::Since(revision)).await?;
+        let record = plan.take_in(name, stored, Fresh::Since(revision)).await?;
         if resizes {
             record.capacity = policy.capacity;
         }

@@ -1,7 +1,6 @@
 //! Reads a lock's keys and decodes them. A transaction compares what was read, so reads may use
-//! this member's state. Only answers without a transaction need a fresh read.
+//! this member's state. Only responses without a transaction need a fresh read.
 
-use bytes::Bytes;
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{LockPolicy, LockQueued, LockRecord};
@@ -50,35 +49,41 @@ impl Seen {
 impl Entry {
     pub fn of(root: &Root, kv: &KeyValue) -> Result<Entry, Failure> {
         let Some((_, Part::Queued { number, owner })) = part(root, &kv.key) else {
-            return Err(Failure::Invalid(format!("{:?} is no key of a queue", kv.key)));
+            return Err(Failure::Invalid(format!("{:?} is not a lock queue key", kv.key)));
         };
         Ok(Entry { key: kv.key.to_vec(), number, owner, queued: decode(kv)?, created: kv.create_revision })
     }
 }
 
-/// Returns the keys of up to `limit` waiters at or after the position `line`. The store counts all
-/// keys of a range that it reads, so in a long queue a short range that probably contains enough
-/// waiters is tried first.
+/// Returns the keys of up to `limit` waiters at or after the position `queue_start`. The store
+/// counts all keys of a range that it reads, so in a long queue a short range that probably
+/// contains enough waiters is tried first.
 pub async fn waiting<P: Primitives>(
     primitives: &P,
     keys: &Keys<'_>,
-    line: &str,
+    queue_start: &str,
     limit: i64,
     fresh: Fresh,
 ) -> Result<Vec<KeyValue>, Failure> {
-    const NEAR: i64 = 256;
-    if line.is_empty() {
+    const SHORT_RANGE_REVISIONS: i64 = 256;
+
+    if queue_start.is_empty() {
         return Ok(Vec::new());
     }
-    if let Some(far) = i64::from_str_radix(line, 16).ok().and_then(|line| line.checked_add(NEAR)) {
-        let near = (keys.queue_at(line), keys.queue_at(&hexadecimal(far)));
-        let found = Reads::default().range(near, limit).run(primitives, fresh).await?.take();
+
+    if let Some(end) = i64::from_str_radix(queue_start, 16)
+        .ok()
+        .and_then(|queue_start| queue_start.checked_add(SHORT_RANGE_REVISIONS))
+    {
+        let short_range = (keys.queue_at(queue_start), keys.queue_at(&hexadecimal(end)));
+        let found = Reads::default().range(short_range, limit).run(primitives, fresh).await?.take();
         if found.len() as i64 >= limit {
             return Ok(found);
         }
     }
-    let whole = keys.queue_from(line);
-    Ok(Reads::default().range(whole, limit).run(primitives, fresh).await?.take())
+
+    let full_range = keys.queue_from(queue_start);
+    Ok(Reads::default().range(full_range, limit).run(primitives, fresh).await?.take())
 }
 
 pub fn policy_of(kv: Option<&KeyValue>) -> Result<LockPolicy, Failure> {
@@ -87,5 +92,5 @@ pub fn policy_of(kv: Option<&KeyValue>) -> Result<LockPolicy, Failure> {
 
 /// Returns the first bytes of a record whose queue has been served up to this position.
 pub fn line_before(number: &str) -> Vec<u8> {
-    Bytes::from(LockRecord { line: number.to_owned(), ..LockRecord::default() }.encode_to_vec()).to_vec()
+    LockRecord { line: number.to_owned(), ..LockRecord::default() }.encode_to_vec()
 }

@@ -19,6 +19,9 @@ use crate::session;
 use crate::step::{Ran, Step};
 use crate::tracking::revocation::remaining_s;
 
+/// Maximum number of lost holders per transaction. Each takes one condition and one change.
+const LOST_HOLDERS_PER_TXN: usize = 30;
+
 /// A holder whose key has disappeared without a release.
 struct LostHolder {
     owner: Owner,
@@ -45,26 +48,29 @@ pub(super) async fn reconcile_once<P: Primitives>(
     unix_ms: i64,
 ) -> Result<bool, Failure> {
     let mut fresh = Fresh::Any;
-    let mut helped = false;
+    let mut changed = false;
+
     for _ in 0..TRIES_MAX {
-        let (seen, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
-        if seen.written == 0 {
-            return Ok(helped);
+        let (stored, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
+        if stored.written == 0 {
+            return Ok(changed);
         }
-        if seen.record.more && evict_oversized(primitives, root, name, 1, unix_ms).await? {
-            helped = true;
+        if stored.record.more && evict_oversized(primitives, root, name, 1, unix_ms).await? {
+            changed = true;
             continue;
         }
-        let step = due(primitives, root, name, unix_ms, seen, Fresh::Since(revision)).await?;
+
+        let step = due(primitives, root, name, unix_ms, stored, Fresh::Since(revision)).await?;
         if step.changes_nothing() {
-            return Ok(helped);
+            return Ok(changed);
         }
-        helped = true;
+        changed = true;
+
         // The transition may have made another one due.
         fresh = match step.run(primitives).await {
             Ok(Ran::Done(revision)) => Fresh::Since(revision),
             Ok(Ran::Overtaken | Ran::Unknown) => Fresh::Now,
-            // A waiting session has just ended, and its place with it.
+            // A waiting session has just ended, and its queue entry with it.
             Err(Failure::LeaseUnknown) => Fresh::Now,
             Err(failure) => return Err(failure),
         };
@@ -82,14 +88,14 @@ pub(super) async fn evict_oversized<P: Primitives>(
     unix_ms: i64,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
-    let (seen, revision) = Seen::read(primitives, &keys, Fresh::Any).await?;
+    let (stored, revision) = Seen::read(primitives, &keys, Fresh::Any).await?;
 
     let mut evicted = false;
-    for kv in waiting(primitives, &keys, &seen.record.line, limit, Fresh::Since(revision)).await? {
+    for kv in waiting(primitives, &keys, &stored.record.line, limit, Fresh::Since(revision)).await? {
         let Entry { owner, number, queued, .. } = Entry::of(root, &kv)?;
-        if exceeds_capacity(name, &seen.record, &queued.locks) {
-            let place = QueuePlace { owner, locks: queued.locks, number, revision };
-            remove_place(primitives, root, &place, 0, unix_ms).await?;
+        if exceeds_capacity(name, &stored.record, &queued.locks) {
+            let waiter = QueuePlace { owner, locks: queued.locks, number, revision };
+            remove_place(primitives, root, &waiter, 0, unix_ms).await?;
             evicted = true;
         }
     }
@@ -118,64 +124,75 @@ pub(super) async fn overdue<P: Primitives>(
     Ok(reads.run(primitives, fresh).await?.ranges.iter().all(Vec::is_empty))
 }
 
+/// Builds the transaction that removes lost holders, ends or starts a lock delay, and promotes
+/// waiters.
 async fn due<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     unix_ms: i64,
-    seen: Seen,
+    stored: Seen,
     fresh: Fresh,
 ) -> Result<Step, Failure> {
     let keys = Keys::new(root, name);
-    let lost = lost(primitives, root, name, &seen.record, fresh).await?;
+    let lost = lost(primitives, root, name, &stored.record, fresh).await?;
+
+    // The longest delay that was not waived applies.
     let mut delay_s = 0;
-    for one in lost.iter().filter(|one| one.mark.delay_s > 0) {
-        let ended = session::ended(primitives, root, one.owner.session).await?;
+    for holder in lost.iter().filter(|holder| holder.mark.delay_s > 0) {
+        let ended = session::ended(primitives, root, holder.owner.session).await?;
         if !ended.as_ref().is_some_and(session::waives_delay) {
-            delay_s = delay_s.max(one.mark.delay_s);
+            delay_s = delay_s.max(holder.mark.delay_s);
         }
     }
+
     let mut plan = Plan::new(primitives, root, unix_ms);
-    let record = plan.take_in(name, seen.clone(), fresh).await?.clone();
+    let record = plan.take_in(name, stored.clone(), fresh).await?.clone();
     if record.delay_lease != 0 && is_delay_over(primitives, &keys, fresh).await? {
         plan.step().absent(keys.delay());
         plan.record(name).delay_lease = 0;
     }
-    for one in &lost {
-        plan.step().absent(keys.holder(&one.owner, one.mark.upgraded));
-        plan.forget(name, &one.owner, one.mode, one.mark.permits);
+    for holder in &lost {
+        plan.step().absent(keys.holder(&holder.owner, holder.mark.upgraded));
+        plan.forget(name, &holder.owner, holder.mode, holder.mark.permits);
     }
+
     if delay_s > 0 {
-        begin_delay(primitives, &mut plan, name, &keys, delay_s, seen.written).await?;
+        begin_delay(primitives, &mut plan, name, &keys, delay_s, stored.written).await?;
     }
+
     plan.promote(name).await?;
     Ok(plan.finish())
 }
 
-/// Starts a lock delay, unless a longer one is in progress. `cause` is the revision that it follows.
+/// Starts a lock delay, unless a longer one is in progress. `after_revision` is the revision that
+/// it follows.
 pub(super) async fn begin_delay<P: Primitives>(
     primitives: &P,
     plan: &mut Plan<'_, P>,
     name: &str,
     keys: &Keys<'_>,
     delay_s: i64,
-    cause: i64,
+    after_revision: i64,
 ) -> Result<(), Failure> {
-    let running = plan.record(name).delay_lease;
-    if running != 0 && remaining_s(primitives, running).await?.is_some_and(|left_s| left_s > delay_s) {
+    let current_lease = plan.record(name).delay_lease;
+    if current_lease != 0
+        && remaining_s(primitives, current_lease).await?.is_some_and(|ttl_s| ttl_s > delay_s)
+    {
         return Ok(());
     }
 
-    // Concurrent helpers share the lease only if they agree on its length.
-    let lease = derived_lease(&[&keys.delay(), &cause.to_be_bytes(), &delay_s.to_be_bytes()]);
+    // Concurrent callers share the lease only if they agree on its length.
+    let lease = derived_lease(&[&keys.delay(), &after_revision.to_be_bytes(), &delay_s.to_be_bytes()]);
     match primitives.grant(lease, delay_s).await {
         Ok(_) | Err(Failure::Unknown(_)) => {}
-        // Another helper created the lease. Renewing it can extend the delay, never shorten it.
+        // Another caller created the lease. Renewing it can extend the delay, never shorten it.
         Err(Failure::LeaseExists) => {
             primitives.keep_alive(lease).await?;
         }
         Err(failure) => return Err(failure),
     }
+
     plan.step().put(keys.delay(), &LockMark { delay_s, ..LockMark::default() }, lease);
     plan.record(name).delay_lease = lease;
     Ok(())
@@ -201,6 +218,7 @@ async fn lost<P: Primitives>(
     if record.holders == 0 {
         return Ok(Vec::new());
     }
+
     if let Some(id) = &record.exclusive {
         if !overdue(primitives, root, name, record, fresh).await? {
             return Ok(Vec::new());
@@ -209,14 +227,14 @@ async fn lost<P: Primitives>(
         let mark = LockMark { permits: 0, delay_s: record.delay_s, upgraded: id.upgraded };
         return Ok(vec![LostHolder { owner, mark, mode: LockMode::Exclusive }]);
     }
-    /// Each lost holder takes one condition and one change of the transaction, so many are handled
-    /// in batches.
-    const AT_ONCE: usize = 30;
+
+    // Each shared holder has a mark without a lease, which outlives its holder key.
     let keys = Keys::new(root, name);
     let reads =
         Reads::default().range(keys.marks(), 0).range(keys.holders(false), 0).range(keys.holders(true), 0);
     let reads = if record.revocations > 0 { reads.range(keys.all_revoked(), 0) } else { reads };
     let mut found = reads.run(primitives, fresh).await?;
+
     let mut marks: BTreeMap<Owner, LockMark> = BTreeMap::new();
     for kv in found.take() {
         if let Some((_, Part::Mark(owner))) = part(root, &kv.key) {
@@ -228,6 +246,7 @@ async fn lost<P: Primitives>(
             marks.remove(&owner);
         }
     }
+
     let lost = marks.into_iter().map(|(owner, mark)| LostHolder { owner, mark, mode: record.mode() });
-    Ok(lost.take(AT_ONCE).collect())
+    Ok(lost.take(LOST_HOLDERS_PER_TXN).collect())
 }

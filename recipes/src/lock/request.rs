@@ -41,16 +41,23 @@ impl LockRequest {
         if let Some(delay_s) = self.delay_s {
             delay(delay_s)?;
         }
+
         if self.locks.is_empty() || self.locks.len() > LOCKS_MAX {
-            let text = format!("one call acquires 1 to {LOCKS_MAX} locks, not {}", self.locks.len());
+            let text =
+                format!("a request must name between 1 and {LOCKS_MAX} locks, got {}", self.locks.len());
             return Err(Refusal::new(Reason::Invalid, text));
         }
+
         self.locks.iter_mut().try_for_each(spec)?;
         self.locks.sort_by(|a, b| a.name.cmp(&b.name));
         let names: BTreeSet<&str> = self.locks.iter().map(|spec| &*spec.name).collect();
         if names.len() < self.locks.len() {
-            return Err(Refusal::new(Reason::Invalid, "a lock is named twice in one call; name each once"));
+            return Err(Refusal::new(
+                Reason::Invalid,
+                "the request names a lock twice; remove the duplicate",
+            ));
         }
+
         Ok(self)
     }
 }
@@ -66,14 +73,17 @@ pub fn delay(delay_s: i64) -> Result<(), Refusal> {
     if (0..=DELAY_S_MAX).contains(&delay_s) {
         return Ok(());
     }
-    let text = format!("a delay of {delay_s} s cannot be had: choose 0 to {DELAY_S_MAX}");
+    let text = format!("lock delay must be between 0 and {DELAY_S_MAX} seconds, got {delay_s}");
     Err(Refusal::new(Reason::Invalid, text))
 }
 
 pub fn policy(policy: &LockPolicy) -> Result<(), Refusal> {
     delay(policy.delay_s)?;
     if policy.capacity > PERMITS_MAX || policy.queue_max > QUEUE_MAX {
-        let text = format!("a lock has at most {PERMITS_MAX} permits and {QUEUE_MAX} waiters");
+        let text = format!(
+            "capacity must be at most {PERMITS_MAX} and queue_max at most {QUEUE_MAX}, got {} and {}",
+            policy.capacity, policy.queue_max
+        );
         return Err(Refusal::new(Reason::Invalid, text));
     }
     Ok(())
@@ -83,18 +93,24 @@ pub fn policy(policy: &LockPolicy) -> Result<(), Refusal> {
 fn spec(spec: &mut LockSpec) -> Result<(), Refusal> {
     check::name("lock", &spec.name)?;
     let Ok(mode) = LockMode::try_from(spec.mode) else {
-        return Err(Refusal::new(Reason::Invalid, format!("{} is no mode of a lock", spec.mode)));
+        return Err(Refusal::new(Reason::Invalid, format!("invalid lock mode {}", spec.mode)));
     };
+
     if mode != LockMode::Permits {
         if spec.permits > 0 || spec.capacity > 0 {
-            let text = "permits and capacity go with the mode PERMITS only; leave them out, or set the mode";
+            let text = "permits and capacity require mode PERMITS; omit them or set the mode";
             return Err(Refusal::new(Reason::Invalid, text));
         }
         return Ok(());
     }
+
     spec.permits = spec.permits.max(1);
     if spec.permits > PERMITS_MAX || spec.capacity > PERMITS_MAX {
-        return Err(Refusal::new(Reason::Invalid, format!("a lock has at most {PERMITS_MAX} permits")));
+        let text = format!(
+            "permits and capacity must be at most {PERMITS_MAX}, got {} and {}",
+            spec.permits, spec.capacity
+        );
+        return Err(Refusal::new(Reason::Invalid, text));
     }
     Ok(())
 }
@@ -105,23 +121,27 @@ pub fn settle_capacity(spec: &mut LockSpec, policy: &LockPolicy, record: &LockRe
     if spec.mode() != LockMode::Permits {
         return Ok(());
     }
-    let set = if policy.capacity > 0 { policy.capacity } else { record.capacity };
-    if set > 0 && spec.capacity > 0 && spec.capacity != set {
+
+    let configured = if policy.capacity > 0 { policy.capacity } else { record.capacity };
+    if configured > 0 && spec.capacity > 0 && spec.capacity != configured {
         let text = format!(
-            "{:?} has {set} permits, not {}; ask for that, or set its policy",
+            "lock {:?} has {configured} permits, not {}; request that capacity or change the lock's policy",
             spec.name, spec.capacity
         );
-        return Err(Refusal::new(Reason::CapacityMismatch, text).with("capacity", set));
+        return Err(Refusal::new(Reason::CapacityMismatch, text).with("capacity", configured));
     }
-    spec.capacity = if set > 0 { set } else { spec.capacity };
+
+    spec.capacity = if configured > 0 { configured } else { spec.capacity };
     if spec.capacity == 0 {
         let text =
-            format!("nothing says how many permits {:?} has; send a capacity, or set its policy", spec.name);
+            format!("lock {:?} has no capacity; set one in the request or the lock's policy", spec.name);
         return Err(Refusal::new(Reason::CapacityMismatch, text).with("capacity", 0));
     }
     if spec.permits > spec.capacity {
-        let text =
-            format!("{} permits are more than the {} that {:?} has", spec.permits, spec.capacity, spec.name);
+        let text = format!(
+            "requested {} permits, which exceeds the capacity ({}) of lock {:?}",
+            spec.permits, spec.capacity, spec.name
+        );
         return Err(Refusal::new(Reason::CapacityMismatch, text).with("capacity", spec.capacity));
     }
     Ok(())
@@ -133,6 +153,7 @@ pub fn admits(record: &LockRecord, spec: &LockSpec) -> bool {
     if record.delay_lease != 0 {
         return false;
     }
+
     match spec.mode() {
         LockMode::Exclusive => record.holders == 0,
         LockMode::Shared => record.holders == 0 || record.mode() == LockMode::Shared,

@@ -45,7 +45,8 @@ pub async fn break_grant<P: Primitives>(
 ) -> Result<Option<i64>, Error> {
     check::name("lock", name)?;
     check::note(&request.reason)?;
-    check::optional_id("breaker's", &request.by)?;
+    check::optional_id("requester", &request.by)?;
+
     Ok(Call { primitives, root, name, token, owner, request, cause: Cause::Broken }.run().await?)
 }
 
@@ -90,22 +91,22 @@ impl<P: Primitives> Call<'_, P> {
     async fn run(&self) -> Result<Option<i64>, Failure> {
         let Call { primitives, root, name, token, owner, request, cause } = *self;
         let keys = Keys::new(root, name);
-        let mut maybe_done = false;
+        let mut maybe_committed = false;
 
         for _ in 0..TRIES_MAX {
-            let (seen, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+            let (stored, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
             let fresh = Fresh::Since(revision);
-            let written = seen.written;
+            let record_revision = stored.written;
             let mut plan = Plan::new(primitives, root, request.unix_ms);
-            plan.take_in(name, seen, fresh).await?;
-            plan.step().unchanged(keys.state(), written);
+            plan.take_in(name, stored, fresh).await?;
+            plan.step().unchanged(keys.state(), record_revision);
 
             let grant = find_by_token(primitives, root, name, token, owner, fresh).await?;
             if let Some(grant) = &grant {
-                self.plan_revocation(&mut plan, grant, written).await?;
+                self.plan_revocation(&mut plan, grant, record_revision).await?;
             } else {
                 let Some(barrier) = find_barrier(primitives, &keys, token, owner).await? else {
-                    return Ok(maybe_done.then_some(revision));
+                    return Ok(maybe_committed.then_some(revision));
                 };
                 let holder: LockHolder = decode(&barrier)?;
                 if !request.skip_delay {
@@ -116,19 +117,19 @@ impl<P: Primitives> Call<'_, P> {
             }
 
             plan.promote(name).await?;
-            let more = plan.record(name).more;
+            let needs_reconcile = plan.record(name).more;
             match plan.finish().run(primitives).await {
                 Ok(Ran::Done(revision)) => {
                     let tracked = grant.filter(|grant| grant.holding.acquisition_id != 0);
                     if let (Some(grant), Cause::Broken) = (tracked, cause) {
                         revocation::start_timers(primitives, root, grant.owner.session).await?;
                     }
-                    if more {
+                    if needs_reconcile {
                         reconcile(primitives, root, name, request.unix_ms).await?;
                     }
                     return Ok(Some(revision));
                 }
-                Ok(Ran::Unknown) => maybe_done = true,
+                Ok(Ran::Unknown) => maybe_committed = true,
                 // An unknown lease is the session of the holder or of a waiter, which has just ended.
                 Ok(Ran::Overtaken) | Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure),
@@ -137,12 +138,12 @@ impl<P: Primitives> Call<'_, P> {
         Err(crowded(name))
     }
 
-    /// Plans the end of a grant. `written` is the revision of the lock's record.
+    /// Plans the end of a grant. `record_revision` is the revision of the lock's record.
     async fn plan_revocation(
         &self,
         plan: &mut Plan<'_, P>,
         grant: &Grant,
-        written: i64,
+        record_revision: i64,
     ) -> Result<(), Failure> {
         let Call { primitives, root, name, token, cause, .. } = *self;
         let BreakRequest { reason, by, skip_delay, unix_ms } = self.request.clone();
@@ -157,7 +158,7 @@ impl<P: Primitives> Call<'_, P> {
         if holding.acquisition_id == 0 {
             plan.release(name, grant);
             if holding.delay_s > 0 && !skip_delay {
-                begin_delay(primitives, plan, name, &keys, holding.delay_s, written).await?;
+                begin_delay(primitives, plan, name, &keys, holding.delay_s, record_revision).await?;
             }
             return Ok(());
         }
@@ -209,6 +210,7 @@ async fn find_barrier<P: Primitives>(
         Some(owner) => Reads::default().key(keys.revoked(owner)),
         None => Reads::default().range(keys.all_revoked(), 0),
     };
+
     for kv in reads.run(primitives, Fresh::Any).await?.take() {
         if decode::<LockHolder>(&kv)?.token == token {
             return Ok(Some(kv));

@@ -8,7 +8,6 @@ use super::keys::{Keys, Owner};
 use super::leave::{find, find_by_token};
 use super::reading::Seen;
 use super::{TRIES_MAX, crowded};
-use crate::check as checked;
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
@@ -41,7 +40,8 @@ pub async fn check<P: Primitives>(
     token: i64,
     owner: Option<&Owner>,
 ) -> Result<Checked, Error> {
-    checked::name("lock", name)?;
+    crate::check::name("lock", name)?;
+
     let (floor, revision) = least(primitives, root, name, Fresh::Now).await?;
     let current = token >= floor
         && !find(primitives, root, name, owner, Fresh::Since(revision), |held| held.token == token)
@@ -57,13 +57,14 @@ pub async fn holder<P: Primitives>(
     name: &str,
     token: i64,
 ) -> Result<Option<Owner>, Error> {
-    checked::name("lock", name)?;
+    crate::check::name("lock", name)?;
     let found = find_by_token(primitives, root, name, token, None, Fresh::Now).await?;
     Ok(found.map(|held| held.owner))
 }
 
 pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<Floor<P>, Error> {
-    checked::name("lock", name)?;
+    crate::check::name("lock", name)?;
+
     let primitives = primitives.clone();
     let root = root.clone();
     let name = name.to_owned();
@@ -83,11 +84,13 @@ impl<P: Primitives> Floor<P> {
                     Err(failure) => return Err(failure),
                 },
             };
+
             let (floor, revision) = least(&self.primitives, &self.root, &self.name, fresh).await?;
             if fresh == Fresh::Now {
                 let state = Keys::new(&self.root, &self.name).state();
                 self.changes = Some(self.primitives.watch(state, Vec::new(), revision + 1).await?);
             }
+
             if floor > self.told {
                 self.told = floor;
                 return Ok((floor, revision));
@@ -105,15 +108,17 @@ async fn least<P: Primitives>(
     fresh: Fresh,
 ) -> Result<(i64, i64), Failure> {
     let keys = Keys::new(root, name);
-    let (seen, revision) = Seen::read(primitives, &keys, fresh).await?;
-    let reads = match &seen.record.exclusive {
+    let (stored, revision) = Seen::read(primitives, &keys, fresh).await?;
+
+    let reads = match &stored.record.exclusive {
         Some(id) => {
             let owner = Owner { session: id.session, id: id.owner.clone() };
             Reads::default().key(keys.holder(&owner, id.upgraded)).key(keys.holder(&owner, !id.upgraded))
         }
-        None if seen.record.holders == 0 => return Ok((revision + 1, revision)),
+        None if stored.record.holders == 0 => return Ok((revision + 1, revision)),
         None => Reads::default().range(keys.holders(false), 0).range(keys.holders(true), 0),
     };
+
     let mut found = reads.run(primitives, Fresh::Since(revision)).await?;
     let tokens = found.take().into_iter().chain(found.take()).map(|kv| kv.create_revision);
     // The keys may be newer than this revision and include fewer holders. Tokens below the result
@@ -128,18 +133,20 @@ pub async fn request_release<P: Primitives>(
     name: &str,
     token: i64,
     owner: Option<&Owner>,
-    word: &ReleaseRequested,
+    request: &ReleaseRequested,
 ) -> Result<bool, Error> {
-    checked::name("lock", name)?;
-    checked::note(&word.reason)?;
-    checked::optional_id("asker's", &word.by)?;
+    crate::check::name("lock", name)?;
+    crate::check::note(&request.reason)?;
+    crate::check::optional_id("requester", &request.by)?;
+
     for _ in 0..TRIES_MAX {
         let found = find_by_token(primitives, root, name, token, owner, Fresh::Now).await?;
         let Some(held) = found else { return Ok(false) };
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
         let mut found = Reads::default().key(key.clone()).run(primitives, Fresh::Now).await?;
         let Some(kv) = found.take_one().filter(|kv| kv.create_revision == token) else { continue };
-        let holding = LockHolding { release_requested: Some(word.clone()), ..decode(&kv)? };
+
+        let holding = LockHolding { release_requested: Some(request.clone()), ..decode(&kv)? };
         let mut step = Step::default();
         // Fails if the holder converts its grant at the same time.
         step.unchanged(key.clone(), kv.mod_revision);
@@ -147,6 +154,7 @@ pub async fn request_release<P: Primitives>(
         if holding.acquisition_id != 0 {
             tracking::notify(&mut step, root, held.owner.session);
         }
+
         if let Ran::Done(_) = step.run(primitives).await? {
             return Ok(true);
         }

@@ -18,46 +18,56 @@ pub enum Waited {
         grants: Vec<LockGrant>,
         revision: i64,
     },
-    /// The place is gone without a grant: the session has ended, or another call gave up the place.
+    /// The waiter was removed without a grant, by the end of its session or by another call.
     Gone {
         revision: i64,
     },
 }
 
-/// Waits until the lock is granted or the place is gone. Cancel-safe: call it again with the same
-/// place.
-pub async fn wait<P: Primitives>(primitives: &P, root: &Root, place: &QueuePlace) -> Result<Waited, Failure> {
-    Ok(watch_place(primitives, root, place).await?.0)
+/// Waits until the lock is granted or the waiter is removed. Cancel-safe: call it again with the
+/// same waiter.
+pub async fn wait<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    waiter: &QueuePlace,
+) -> Result<Waited, Failure> {
+    Ok(watch_place(primitives, root, waiter).await?.outcome)
 }
 
 /// Like [`wait`], but fails if [`super::leave()`] has ended the acquisition.
 pub async fn wait_unless_left<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
+    waiter: &QueuePlace,
 ) -> Result<Waited, Error> {
-    match watch_place(primitives, root, place).await? {
-        (_, true) => Err(Refusal::acquisition_ended().into()),
-        (waited, false) => Ok(waited),
+    let end = watch_place(primitives, root, waiter).await?;
+    if end.leaving {
+        return Err(Refusal::acquisition_ended().into());
     }
+    Ok(end.outcome)
 }
 
-/// Returns the result of waiting, and whether the owner has announced that it leaves.
+struct WaitEnd {
+    outcome: Waited,
+    /// The owner has announced that it leaves the queue.
+    leaving: bool,
+}
+
 async fn watch_place<P: Primitives>(
     primitives: &P,
     root: &Root,
-    place: &QueuePlace,
-) -> Result<(Waited, bool), Failure> {
-    let key = Keys::new(root, &place.locks[0].name).queued(&place.number, &place.owner);
-    let mut since = place.revision;
-    let mut left = false;
+    waiter: &QueuePlace,
+) -> Result<WaitEnd, Failure> {
+    let key = Keys::new(root, &waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
+    let mut since = waiter.revision;
+    let mut leaving = false;
 
     loop {
         let mut changes = primitives.watch(key.clone(), Vec::new(), since + 1).await?;
         let fresh = match changes.next().await {
             Ok(change) => {
                 for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
-                    left |= decode::<LockQueued>(kv)?.leaving;
+                    leaving |= decode::<LockQueued>(kv)?.leaving;
                 }
                 Fresh::Since(change.revision)
             }
@@ -65,17 +75,15 @@ async fn watch_place<P: Primitives>(
             Err(failure) => return Err(failure),
         };
 
-        let (claimed, revision) = claim(primitives, root, &place.owner, &place.locks, fresh).await?;
+        let (claimed, revision) = claim(primitives, root, &waiter.owner, &waiter.locks, fresh).await?;
         match claimed {
             Claim::Held(held) => {
-                return Ok((
-                    Waited::Granted { grants: grants_of(root, &place.locks, &held), revision },
-                    left,
-                ));
+                let grants = grants_of(root, &waiter.locks, &held);
+                return Ok(WaitEnd { outcome: Waited::Granted { grants, revision }, leaving });
             }
-            Claim::Waiting(now) if now.number == place.number => since = revision,
+            Claim::Waiting(current) if current.number == waiter.number => since = revision,
             Claim::Nothing | Claim::Waiting(_) | Claim::Mixed => {
-                return Ok((Waited::Gone { revision }, left));
+                return Ok(WaitEnd { outcome: Waited::Gone { revision }, leaving });
             }
         }
     }

@@ -50,6 +50,7 @@ pub fn watch<P: Primitives>(
         check::name("lock", name)?;
         root.below(&[KIND, name])
     };
+
     let primitives = primitives.clone();
     let root = root.clone();
     Ok(LocksWatch {
@@ -68,22 +69,24 @@ impl<P: Primitives> LocksWatch<P> {
     /// Returns the next message. Cancel-safe.
     pub async fn next(&mut self) -> Result<LockUpdate, Failure> {
         loop {
+            // Send the initial state first, in batches.
             if !self.complete {
-                let rest = self.begin.len().saturating_sub(LOCKS_AT_ONCE);
-                let locks = self.begin.split_off(rest).into_iter().rev().collect();
+                let remaining = self.begin.len().saturating_sub(LOCKS_AT_ONCE);
+                let locks = self.begin.split_off(remaining).into_iter().rev().collect();
                 self.complete = self.begin.is_empty();
                 let reset = std::mem::take(&mut self.reset);
                 return Ok(LockUpdate { locks, complete: self.complete, reset, revision: self.revision });
             }
-            let Some((picture, changes)) = &mut self.picture else {
+
+            let Some((overview, changes)) = &mut self.picture else {
                 self.start().await?;
                 continue;
             };
             match changes.next().await {
                 Ok(change) => {
-                    let names = picture.follow(&self.root, &change)?;
+                    let names = overview.follow(&self.root, &change)?;
                     if !names.is_empty() {
-                        let locks = names.iter().map(|name| picture.summary(name)).collect();
+                        let locks = names.iter().map(|name| overview.summary(name)).collect();
                         return Ok(LockUpdate { locks, revision: change.revision, ..LockUpdate::default() });
                     }
                 }
@@ -100,9 +103,11 @@ impl<P: Primitives> LocksWatch<P> {
         let (overview, revision) = Overview::begin(&self.primitives, &self.root, self.range.clone()).await?;
         let (from, to) = self.range.clone();
         let changes = self.primitives.watch(from, to, revision + 1).await?;
+
         self.begin = overview.names().map(|name| overview.summary(name)).collect();
         self.begin.reverse();
-        (self.complete, self.revision) = (false, revision);
+        self.complete = false;
+        self.revision = revision;
         self.picture = Some((overview, changes));
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Heartbeats. Normally each one costs a look at this member's copy of the record and a share in
+//! Heartbeats. Normally each one costs a read of this member's copy of the record and a share in
 //! one renewal of all leases of the message, and nothing is written. Only instances that were
 //! silent, are unknown or report another health are handled one by one.
 
@@ -14,6 +14,7 @@ use super::policy::Policy;
 use super::request;
 use super::transition::{Freshness, Read, Transition, read, read_these};
 use super::{Attempts, Registry};
+use crate::attempt::Attempt;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
@@ -34,60 +35,67 @@ impl<P: Primitives> Registry<P> {
     /// Processes heartbeats and returns one result each, in order.
     pub async fn heartbeat(&self, beats: &[Heartbeat]) -> Result<Vec<HeartbeatResult>, Error> {
         request::heartbeats(beats)?;
-        let mut sights = Vec::with_capacity(beats.len());
+
+        let mut instances = Vec::with_capacity(beats.len());
         for beats in beats.chunks(READ_AT_ONCE) {
-            self.look(beats, &mut sights).await?;
+            self.look(beats, &mut instances).await?;
         }
-        let ttls = self.renew(&sights).await?;
+        let ttls = self.renew(&instances).await?;
+
+        // Fast path: the lease was renewed and the health is unchanged.
         let mut results = vec![HeartbeatResult::default(); beats.len()];
-        let mut closely = Vec::new();
-        for (number, (beat, sight)) in beats.iter().zip(&sights).enumerate() {
-            match sight {
+        let mut slow_path = Vec::new();
+        for (index, (beat, instance)) in beats.iter().zip(&instances).enumerate() {
+            match instance {
                 KnownInstance::Known { lease, health, lost: false } if !self.is_news(beat, *health) => {
                     match ttls.get(lease) {
-                        Some(ttl_s) => results[number] = result(Outcome::Alive, *ttl_s, *health),
-                        None => closely.push(number),
+                        Some(ttl_s) => results[index] = result(Outcome::Alive, *ttl_s, *health),
+                        None => slow_path.push(index),
                     }
                 }
-                KnownInstance::Known { .. } | KnownInstance::Unknown => closely.push(number),
+                KnownInstance::Known { .. } | KnownInstance::Unknown => slow_path.push(index),
             }
         }
-        let looks: Vec<_> = closely.iter().map(|number| self.attend(&beats[*number])).collect();
-        let outcomes: Vec<_> = stream::iter(looks).buffered(CLOSELY_AT_ONCE).collect().await;
-        for (number, outcome) in closely.into_iter().zip(outcomes) {
-            results[number] = outcome?;
+
+        let updates: Vec<_> = slow_path.iter().map(|index| self.attend(&beats[*index])).collect();
+        let outcomes: Vec<_> = stream::iter(updates).buffered(CLOSELY_AT_ONCE).collect().await;
+        for (index, outcome) in slow_path.into_iter().zip(outcomes) {
+            results[index] = outcome?;
         }
         Ok(results)
     }
 
-    async fn look(&self, beats: &[Heartbeat], sights: &mut Vec<KnownInstance>) -> Result<(), Failure> {
+    async fn look(&self, beats: &[Heartbeat], instances: &mut Vec<KnownInstance>) -> Result<(), Failure> {
         let keys: Vec<Vec<u8>> = beats
             .iter()
             .map(|beat| self.keys.instance_key(InstanceKey::Instance, &beat.service, &beat.id))
             .collect();
         let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::AtHand).await?;
-        sights.extend(beats.iter().zip(kvs).map(|(beat, kv)| {
-            let Some(held) = kv.and_then(StoredInstance::decode) else { return KnownInstance::Unknown };
-            let InstanceRecord { lease, lost, .. } = held.record;
-            match held.incarnation() == beat.incarnation {
-                true => KnownInstance::Known { lease, lost, health: held.record.health() },
-                false => KnownInstance::Unknown,
+
+        instances.extend(beats.iter().zip(kvs).map(|(beat, kv)| {
+            let Some(stored) = kv.and_then(StoredInstance::decode) else { return KnownInstance::Unknown };
+            let InstanceRecord { lease, lost, .. } = stored.record;
+            if stored.incarnation() == beat.incarnation {
+                KnownInstance::Known { lease, lost, health: stored.record.health() }
+            } else {
+                KnownInstance::Unknown
             }
         }));
         Ok(())
     }
 
     /// Renews each lease once and returns the TTLs of those that exist.
-    async fn renew(&self, sights: &[KnownInstance]) -> Result<BTreeMap<i64, i64>, Failure> {
-        let mut leases: Vec<i64> = sights
+    async fn renew(&self, instances: &[KnownInstance]) -> Result<BTreeMap<i64, i64>, Failure> {
+        let mut leases: Vec<i64> = instances
             .iter()
-            .filter_map(|sight| match sight {
+            .filter_map(|instance| match instance {
                 KnownInstance::Known { lease, lost: false, .. } => Some(*lease),
                 KnownInstance::Known { .. } | KnownInstance::Unknown => None,
             })
             .collect();
         leases.sort_unstable();
         leases.dedup();
+
         if leases.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -97,12 +105,12 @@ impl<P: Primitives> Registry<P> {
 
     /// Returns whether the heartbeat reports a health other than the stored one. An equal report
     /// ends a series of different ones.
-    fn is_news(&self, beat: &Heartbeat, written: Health) -> bool {
+    fn is_news(&self, beat: &Heartbeat, stored_health: Health) -> bool {
         let reported = beat.health();
-        if reported != Health::Unspecified && reported != written {
+        if reported != Health::Unspecified && reported != stored_health {
             return true;
         }
-        if reported == written {
+        if reported == stored_health {
             self.damping().forget(&beat.service, &beat.id);
         }
         false
@@ -115,76 +123,88 @@ impl<P: Primitives> Registry<P> {
     /// Reads an instance's latest state and writes what has to change: its health, or that it is
     /// alive again.
     async fn attend(&self, beat: &Heartbeat) -> Result<HeartbeatResult, Failure> {
-        let mut counted = None;
-        let mut again = Attempts::default();
+        let mut store_health = None;
+        let mut attempts = Attempts::default();
         loop {
-            match self.try_attend(beat, &mut counted).await {
-                Ok(Some(result)) => return Ok(result),
-                Ok(None) => again.after_race()?,
-                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => again.after(failure)?,
+            match self.try_attend(beat, &mut store_health).await {
+                Ok(Attempt::Done(result)) => return Ok(result),
+                Ok(Attempt::Retry) => attempts.after_race()?,
+                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => attempts.after(failure)?,
                 Err(failure) => return Err(failure),
             }
         }
     }
 
-    /// Makes one attempt; `None` if the state has changed. `counted` says whether the reported
-    /// health is to be stored. It is determined once per heartbeat, not per attempt.
+    /// Makes one attempt. `store_health` caches whether the reported health is to be stored, so
+    /// that damping counts each heartbeat once.
     async fn try_attend(
         &self,
         beat: &Heartbeat,
-        counted: &mut Option<bool>,
-    ) -> Result<Option<HeartbeatResult>, Failure> {
+        store_health: &mut Option<bool>,
+    ) -> Result<Attempt<HeartbeatResult>, Failure> {
         let key = |kind| self.keys.instance_key(kind, &beat.service, &beat.id);
-        let instance = key(InstanceKey::Instance);
-        let alive = key(InstanceKey::Alive);
-        let loss = key(InstanceKey::Loss);
+        let instance_key = key(InstanceKey::Instance);
+        let alive_key = key(InstanceKey::Alive);
+        let loss_key = key(InstanceKey::Loss);
         let policy = self.keys.policy(&beat.service);
-        let (_, [held, sign, policy]) = read_these(&self.primitives, [&instance, &alive, &policy]).await?;
-        let held = match held.and_then(StoredInstance::decode) {
-            Some(held) if held.incarnation() == beat.incarnation => held,
-            Some(held) if held.incarnation() > beat.incarnation => {
-                return Ok(Some(result(Outcome::Superseded, 0, Health::Unspecified)));
+        let (_, [stored, alive_kv, policy]) =
+            read_these(&self.primitives, [&instance_key, &alive_key, &policy]).await?;
+
+        let stored = match stored.and_then(StoredInstance::decode) {
+            Some(stored) if stored.incarnation() == beat.incarnation => stored,
+            Some(stored) if stored.incarnation() > beat.incarnation => {
+                return Ok(Attempt::Done(result(Outcome::Superseded, 0, Health::Unspecified)));
             }
-            Some(_) | None => return Ok(Some(not_registered())),
+            Some(_) | None => return Ok(Attempt::Done(not_registered())),
         };
-        let mut record = held.record.clone();
-        let news = self.is_news(beat, record.health());
-        if news && *counted.get_or_insert_with(|| self.count(beat, &held, &Policy::stored(policy.as_ref()))) {
+
+        let mut record = stored.record.clone();
+        let health_changed = self.is_news(beat, record.health());
+        if health_changed
+            && *store_health
+                .get_or_insert_with(|| self.count(beat, &stored, &Policy::stored(policy.as_ref())))
+        {
             record.health = beat.health;
             record.note.clone_from(&beat.note);
             record.health_since_unix_ms = self.now_unix_ms();
         }
-        let ttl_s = match sign {
+
+        // Renew the lease, or grant it again if the instance has been silent.
+        let ttl_s = match alive_kv {
             Some(_) => self.primitives.keep_alive(record.lease).await?,
             // An ended session cannot be renewed.
-            None if !held.has_own_lease() => return Ok(Some(not_registered())),
+            None if !stored.has_own_lease() => return Ok(Attempt::Done(not_registered())),
             None => match self.primitives.grant(record.lease, record.ttl_s).await {
                 Ok(ttl_s) => Some(ttl_s),
                 Err(Failure::LeaseExists) => self.primitives.keep_alive(record.lease).await?,
                 Err(failure) => return Err(failure),
             },
         };
-        let Some(ttl_s) = ttl_s else { return Ok(None) };
+        let Some(ttl_s) = ttl_s else { return Ok(Attempt::Retry) };
+
         if record.lost {
             record.lost = false;
             record.health_since_unix_ms = self.now_unix_ms();
         }
-        let mut transition = Transition::default().unchanged(&instance, Some(&held.kv));
-        let answer = result(Outcome::Alive, ttl_s, record.health());
-        transition = match sign {
-            Some(_) if record == held.record => return Ok(Some(answer)),
-            Some(_) => transition.present(&alive),
-            None => transition.absent(&alive).put_empty(&alive, record.lease).delete(&loss),
+
+        let mut transition = Transition::default().unchanged(&instance_key, Some(&stored.kv));
+        let response = result(Outcome::Alive, ttl_s, record.health());
+        transition = match alive_kv {
+            Some(_) if record == stored.record => return Ok(Attempt::Done(response)),
+            Some(_) => transition.present(&alive_key),
+            None => transition.absent(&alive_key).put_empty(&alive_key, record.lease).delete(&loss_key),
         };
-        if record != held.record {
-            transition = transition.put(&instance, &record, 0).project(Some(&held.record), Some(&record));
+        if record != stored.record {
+            transition =
+                transition.put(&instance_key, &record, 0).project(Some(&stored.record), Some(&record));
         }
-        Ok(transition.attempt(&self.primitives).await?.map(|_| answer))
+        let committed = transition.attempt(&self.primitives).await?.is_some();
+        Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
     }
 
-    fn count(&self, beat: &Heartbeat, held: &StoredInstance, policy: &Policy) -> bool {
-        let who = (beat.service.as_str(), beat.id.as_str(), beat.incarnation);
-        self.damping().differs(who, held.record.health(), beat.health(), policy)
+    fn count(&self, beat: &Heartbeat, stored: &StoredInstance, policy: &Policy) -> bool {
+        let identity = (beat.service.as_str(), beat.id.as_str(), beat.incarnation);
+        self.damping().differs(identity, stored.record.health(), beat.health(), policy)
     }
 }
 

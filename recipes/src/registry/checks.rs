@@ -47,45 +47,48 @@ pub fn affected<'a>(
     events: impl IntoIterator<Item = (&'a [u8], KeyChange)>,
 ) -> BTreeMap<String, BTreeSet<ServiceCheck>> {
     let keys = Keys::new(root.clone());
-    let mut looks: BTreeMap<String, BTreeSet<ServiceCheck>> = BTreeMap::new();
-    let mut gone = BTreeSet::new();
-    let mut silent = Vec::new();
-    for (key, deed) in events {
-        match (keys.parse(key), deed) {
+    let mut checks: BTreeMap<String, BTreeSet<ServiceCheck>> = BTreeMap::new();
+    let mut removed = BTreeSet::new();
+    let mut expired = Vec::new();
+
+    for (key, change) in events {
+        match (keys.parse(key), change) {
             (Some(ParsedKey::One { kind: InstanceKey::Alive, service, .. }), KeyChange::Put) => {
-                looks.entry(service).or_default().insert(ServiceCheck::Recovered);
+                checks.entry(service).or_default().insert(ServiceCheck::Recovered);
             }
             (Some(ParsedKey::One { kind: InstanceKey::Instance, service, id }), KeyChange::Deleted) => {
-                looks.entry(service.clone()).or_default().insert(ServiceCheck::Emptied);
-                gone.insert((service, id));
+                checks.entry(service.clone()).or_default().insert(ServiceCheck::Emptied);
+                removed.insert((service, id));
             }
             (
                 Some(ParsedKey::One { kind: InstanceKey::Alive | InstanceKey::DrainTimer, service, id }),
                 KeyChange::Deleted,
             ) => {
-                silent.push((service, id));
+                expired.push((service, id));
             }
             (
                 Some(ParsedKey::Service { whole: ServiceKey::ProtectionTimer, service }),
                 KeyChange::Deleted,
             )
             | (Some(ParsedKey::Service { whole: ServiceKey::Projecting, service }), KeyChange::Put) => {
-                looks.entry(service).or_default().insert(ServiceCheck::Ended);
+                checks.entry(service).or_default().insert(ServiceCheck::Ended);
             }
             (Some(_), _) | (None, _) => {}
         }
     }
-    for (service, _) in silent.into_iter().filter(|name| !gone.contains(name)) {
-        looks.entry(service).or_default().insert(ServiceCheck::Ended);
+
+    // Keys that were deleted together with their instance did not expire.
+    for (service, _) in expired.into_iter().filter(|name| !removed.contains(name)) {
+        checks.entry(service).or_default().insert(ServiceCheck::Ended);
     }
-    looks
+    checks
 }
 
 impl<P: Primitives> Registry<P> {
     /// Completes what this change made due, like [`Registry::reconcile`] but without reading more than
     /// necessary.
-    pub async fn run_check(&self, service: &str, look: ServiceCheck) -> Result<(), Failure> {
-        match look {
+    pub async fn run_check(&self, service: &str, check: ServiceCheck) -> Result<(), Failure> {
+        match check {
             ServiceCheck::Ended => self.reconcile(service).await,
             ServiceCheck::Emptied => self.forget_if_empty(service).await,
             ServiceCheck::Recovered => {
@@ -100,18 +103,20 @@ impl<P: Primitives> Registry<P> {
 
     /// Removes a service without instances and policy from the list of services.
     pub(super) async fn forget_if_empty(&self, service: &str) -> Result<(), Failure> {
-        let policy = self.keys.policy(service);
-        let (_, [there]) = read_these(&self.primitives, [&policy]).await?;
-        if let Some(kv) = there.filter(|kv| kv.value.is_empty()) {
-            let forget = Transition::default()
-                .unchanged(&policy, Some(&kv))
+        let policy_key = self.keys.policy(service);
+        let (_, [policy_kv]) = read_these(&self.primitives, [&policy_key]).await?;
+
+        if let Some(kv) = policy_kv.filter(|kv| kv.value.is_empty()) {
+            let transition = Transition::default()
+                .unchanged(&policy_key, Some(&kv))
                 .none_in(&self.keys.instances(service))
-                .delete(&policy)
+                .delete(&policy_key)
                 .delete(&self.keys.service_key(ServiceKey::Withdrawals, service))
                 .delete(&self.keys.service_key(ServiceKey::Projecting, service))
                 .delete(&self.keys.service_key(ServiceKey::Protection, service))
                 .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
-            let _not_if_somebody_came = forget.attempt(&self.primitives).await?;
+            // Has no effect if an instance has registered since the read.
+            transition.attempt(&self.primitives).await?;
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use super::policy::{self, Policy};
 use super::request::{self, WEIGHT_MAX};
 use super::transition::{Freshness, Transition, read_these};
 use super::{Attempts, Registry, at, drain, projection};
+use crate::attempt::Attempt;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
@@ -32,70 +33,82 @@ struct Situation {
 impl<P: Primitives> Registry<P> {
     pub async fn set_instance(&self, request: SetInstanceRequest) -> Result<SetInstanceResponse, Error> {
         let change = request::set_instance(&request)?;
-        let mut again = Attempts::default();
+
+        let mut attempts = Attempts::default();
         loop {
             match self.try_set(&request, change).await {
-                Ok(Some(reply)) => return Ok(reply),
-                Ok(None) => again.after_race()?,
+                Ok(Attempt::Done(response)) => return Ok(response),
+                Ok(Attempt::Retry) => attempts.after_race()?,
                 // The lease of a lost instance's record has just expired, or the result is unknown.
-                // The next read tells.
-                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => again.after(failure)?,
+                // The next read shows the outcome.
+                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => attempts.after(failure)?,
                 Err(failure) => return Err(failure.into()),
             }
         }
     }
 
-    /// Makes one attempt; `None` if the state has changed.
     async fn try_set(
         &self,
         request: &SetInstanceRequest,
         change: &Change,
-    ) -> Result<Option<SetInstanceResponse>, Failure> {
+    ) -> Result<Attempt<SetInstanceResponse>, Failure> {
         let (revision, found) = self.found(&request.service, &request.id).await?;
-        let Some(situation) = found else { return Ok(Some(reply(revision, Outcome::NotRegistered))) };
-        let Situation { held, alive, .. } = &situation;
-        let now = held.instance(*alive);
-        let mut record = held.record.clone();
+        let Some(state) = found else { return Ok(Attempt::Done(reply(revision, Outcome::NotRegistered))) };
+        let Situation { held: stored, alive, .. } = &state;
+        let current = stored.instance(*alive);
+
+        let mut record = stored.record.clone();
         set(&mut record, change, self.now_unix_ms());
-        if record == held.record {
-            return Ok(Some(SetInstanceResponse { instance: Some(now), ..reply(revision, Outcome::Set) }));
+        if record == stored.record {
+            return Ok(Attempt::Done(SetInstanceResponse {
+                instance: Some(current),
+                ..reply(revision, Outcome::Set)
+            }));
         }
-        if request.if_revision != 0 && request.if_revision != held.kv.mod_revision {
-            return Ok(Some(SetInstanceResponse {
-                instance: Some(now),
+        if request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
+            return Ok(Attempt::Done(SetInstanceResponse {
+                instance: Some(current),
                 ..reply(revision, Outcome::Changed)
             }));
         }
-        let withdraws = now.routable && (record.drain.is_some() || record.maintenance);
-        let counted = withdraws && situation.policy.min_available > 0 && !request.force;
-        if counted {
-            let routable = self.others_routable(&request.service, &request.id, situation.revision).await?;
-            if routable < situation.policy.min_available {
+
+        // Taking an instance out of service must leave the policy's minimum.
+        let withdraws = current.routable && (record.drain.is_some() || record.maintenance);
+        let checks_minimum = withdraws && state.policy.min_available > 0 && !request.force;
+        if checks_minimum {
+            let routable = self.others_routable(&request.service, &request.id, state.revision).await?;
+            if routable < state.policy.min_available {
                 let refused = reply(revision, Outcome::MinAvailable);
-                return Ok(Some(SetInstanceResponse { instance: Some(now), routable, ..refused }));
+                return Ok(Attempt::Done(SetInstanceResponse {
+                    instance: Some(current),
+                    routable,
+                    ..refused
+                }));
             }
         }
+
         let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
         let mut transition = Transition::default()
-            .unchanged(&instance_key, Some(&held.kv))
-            .put(&instance_key, &record, held.kv.lease)
-            .project(Some(&held.record), Some(&record));
-        if counted {
+            .unchanged(&instance_key, Some(&stored.kv))
+            .put(&instance_key, &record, stored.kv.lease)
+            .project(Some(&stored.record), Some(&record));
+        if checks_minimum {
             let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);
-            let read = situation.withdrawals.as_ref();
-            transition = transition.unchanged(&withdrawals, read).put_empty(&withdrawals, 0);
+            let withdrawals_kv = state.withdrawals.as_ref();
+            transition = transition.unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, 0);
         }
         let (transition, timer) = match change {
             Change::Drain(_) => self.with_drain_timer(transition, request, &record).await?,
             Change::Undrain(_) => (self.without_drain(transition, &request.service, &request.id), None),
             Change::Maintenance(_) | Change::Weight(_) => (transition, None),
         };
+
         let Some(revision) = transition.attempt(&self.primitives).await? else {
             self.give_up(timer).await;
-            return Ok(None);
+            return Ok(Attempt::Retry);
         };
-        let instance = instance::seen(&record, *alive, held.kv.create_revision, revision);
-        Ok(Some(SetInstanceResponse { instance: Some(instance), ..reply(revision, Outcome::Set) }))
+        let instance = instance::seen(&record, *alive, stored.kv.create_revision, revision);
+        Ok(Attempt::Done(SetInstanceResponse { instance: Some(instance), ..reply(revision, Outcome::Set) }))
     }
 
     /// Adds a timer for the drain's deadline and returns its lease.
@@ -123,24 +136,26 @@ impl<P: Primitives> Registry<P> {
             &self.keys.policy(service),
             &self.keys.service_key(ServiceKey::Withdrawals, service),
         ];
-        let (revision, [held, alive, policy, withdrawals]) = read_these(&self.primitives, keys).await?;
-        let situation = held.and_then(StoredInstance::decode).map(|held| Situation {
+        let (revision, [stored, alive, policy, withdrawals]) = read_these(&self.primitives, keys).await?;
+
+        let state = stored.and_then(StoredInstance::decode).map(|stored| Situation {
             revision,
-            held,
+            held: stored,
             alive: alive.is_some(),
             policy: Policy::stored(policy.as_ref()),
             withdrawals,
         });
-        Ok((revision, situation))
+        Ok((revision, state))
     }
 
     async fn others_routable(&self, service: &str, id: &str, revision: i64) -> Result<u32, Failure> {
         let range = self.keys.service(service);
         let (mirror, _) = self.load(&range, revision, Freshness::Newest).await?;
+
         let is_other = |registration: &tenure_proto::tenure::v1::Registration| registration.id.as_str() != id;
         let others = mirror
             .instances()
-            .filter(|one| one.routable && one.registration.as_ref().is_some_and(is_other))
+            .filter(|instance| instance.routable && instance.registration.as_ref().is_some_and(is_other))
             .count();
         Ok(u32::try_from(others).unwrap_or(u32::MAX))
     }
@@ -149,14 +164,15 @@ impl<P: Primitives> Registry<P> {
         &self,
         request: SetServicePolicyRequest,
     ) -> Result<SetServicePolicyResponse, Error> {
-        let wanted = request::set_policy(&request)?;
-        projection::well_formed(&wanted.projections, self.keys.root())?;
-        let mut again = Attempts::default();
+        let requested = request::set_policy(&request)?;
+        projection::well_formed(&requested.projections, self.keys.root())?;
+
+        let mut attempts = Attempts::default();
         loop {
-            match self.try_set_policy(&request, wanted).await {
-                Ok(Some(reply)) => return Ok(reply),
-                Ok(None) => again.after_race()?,
-                Err(Error::Failed(failure @ Failure::Unknown(_))) => again.after(failure)?,
+            match self.try_set_policy(&request, requested).await {
+                Ok(Attempt::Done(response)) => return Ok(response),
+                Ok(Attempt::Retry) => attempts.after_race()?,
+                Err(Error::Failed(failure @ Failure::Unknown(_))) => attempts.after(failure)?,
                 Err(error) => return Err(error),
             }
         }
@@ -165,44 +181,50 @@ impl<P: Primitives> Registry<P> {
     async fn try_set_policy(
         &self,
         request: &SetServicePolicyRequest,
-        wanted: &ServicePolicy,
-    ) -> Result<Option<SetServicePolicyResponse>, Error> {
+        requested: &ServicePolicy,
+    ) -> Result<Attempt<SetServicePolicyResponse>, Error> {
         use set_service_policy_response::Outcome;
+
         let key = self.keys.policy(&request.service);
         let projecting = self.keys.service_key(ServiceKey::Projecting, &request.service);
-        let (revision, [there, mark]) = read_these(&self.primitives, [&key, &projecting]).await?;
-        let policy_revision = there.as_ref().map_or(0, |kv| kv.mod_revision);
+        let (revision, [policy_kv, marker]) = read_these(&self.primitives, [&key, &projecting]).await?;
+        let policy_revision = policy_kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let reply = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
             header: at(revision),
             outcome: outcome.into(),
             policy: Some(policy),
             policy_revision,
         };
-        let now = policy::decoded(there.as_ref());
-        if there.is_some() && now == *wanted {
-            if mark.is_some() {
+
+        let current = policy::decoded(policy_kv.as_ref());
+        if policy_kv.is_some() && current == *requested {
+            if marker.is_some() {
                 self.reconcile(&request.service).await?;
             }
-            return Ok(Some(reply(revision, Outcome::Set, now, policy_revision)));
+            return Ok(Attempt::Done(reply(revision, Outcome::Set, current, policy_revision)));
         }
         if request.if_revision != 0 && request.if_revision != policy_revision {
-            return Ok(Some(reply(revision, Outcome::Changed, now, policy_revision)));
+            return Ok(Attempt::Done(reply(revision, Outcome::Changed, current, policy_revision)));
         }
-        let mut transition = Transition::default().unchanged(&key, there.as_ref()).put(&key, wanted, 0);
-        let projects = wanted.projections != now.projections;
-        if projects && !wanted.projections.is_empty() {
-            let clear_at = self.clear_of_others(&request.service, &wanted.projections).await?;
-            let Some(clear_at) = clear_at else { return Ok(None) };
-            transition = transition.none_newer_in(&self.keys.policies(""), clear_at);
+
+        // A marker key lets any process finish a change of the projections.
+        let mut transition =
+            Transition::default().unchanged(&key, policy_kv.as_ref()).put(&key, requested, 0);
+        let projections_changed = requested.projections != current.projections;
+        if projections_changed && !requested.projections.is_empty() {
+            let checked_revision = self.clear_of_others(&request.service, &requested.projections).await?;
+            let Some(checked_revision) = checked_revision else { return Ok(Attempt::Retry) };
+            transition = transition.none_newer_in(&self.keys.policies(""), checked_revision);
         }
-        if projects {
+        if projections_changed {
             transition = transition.put_empty(&projecting, 0);
         }
-        let Some(revision) = transition.attempt(&self.primitives).await? else { return Ok(None) };
-        if projects {
+
+        let Some(revision) = transition.attempt(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        if projections_changed {
             self.reconcile(&request.service).await?;
         }
-        Ok(Some(reply(revision, Outcome::Set, wanted.clone(), revision)))
+        Ok(Attempt::Done(reply(revision, Outcome::Set, requested.clone(), revision)))
     }
 
     /// Deletes the protection's timer and completes what is due at its end.
@@ -213,11 +235,13 @@ impl<P: Primitives> Registry<P> {
         request::service(&request.service)?;
         let protection = self.keys.service_key(ServiceKey::Protection, &request.service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, &request.service);
-        let ended = Transition::default().present(&protection).delete(&timer);
-        let ended = ended.attempt(&self.primitives).await?.is_some();
+
+        let transition = Transition::default().present(&protection).delete(&timer);
+        let was_active = transition.attempt(&self.primitives).await?.is_some();
         self.reconcile(&request.service).await?;
+
         let (revision, []) = read_these(&self.primitives, []).await?;
-        Ok(EndProtectionResponse { header: at(revision), ended })
+        Ok(EndProtectionResponse { header: at(revision), ended: was_active })
     }
 }
 
@@ -225,9 +249,9 @@ impl<P: Primitives> Registry<P> {
 /// deadline.
 fn set(record: &mut InstanceRecord, change: &Change, unix_ms: i64) {
     match change {
-        Change::Drain(wanted) => drain::begin(&mut record.drain, wanted, unix_ms),
+        Change::Drain(requested) => drain::begin(&mut record.drain, requested, unix_ms),
         Change::Undrain(_) => record.drain = None,
-        Change::Maintenance(on) => record.maintenance = *on,
+        Change::Maintenance(enabled) => record.maintenance = *enabled,
         Change::Weight(weight) => record.weight = Some(*weight).filter(|weight| *weight <= WEIGHT_MAX),
     }
 }

@@ -29,20 +29,21 @@ impl Damping {
     pub fn differs(
         &mut self,
         (service, id, incarnation): (&str, &str, i64),
-        written: Health,
+        stored: Health,
         reported: Health,
         policy: &Policy,
     ) -> bool {
-        let wanted = match written {
+        let threshold = match stored {
             // Any report after the start is stored at once.
             Health::Starting | Health::Unspecified | Health::Lost => 1,
-            _ if rank(reported) > rank(written) => policy.up,
+            _ if rank(reported) > rank(stored) => policy.up,
             _ => policy.down,
         };
-        if wanted <= 1 {
+        if threshold <= 1 {
             self.forget(service, id);
             return true;
         }
+
         if self.streaks.len() >= STREAKS_MAX {
             self.streaks.pop_first();
         }
@@ -54,8 +55,9 @@ impl Damping {
         if (streak.incarnation, streak.health) != (incarnation, reported) {
             *streak = Streak { incarnation, health: reported, reports: 0 };
         }
+
         streak.reports += 1;
-        if streak.reports < wanted {
+        if streak.reports < threshold {
             return false;
         }
         self.forget(service, id);
@@ -85,28 +87,30 @@ mod tests {
 
     use super::*;
 
-    const WHO: (&str, &str, i64) = ("web", "1", 1);
+    const INSTANCE: (&str, &str, i64) = ("web", "1", 1);
 
     fn policy(up: u32, down: u32) -> Policy {
         Policy::of(&ServicePolicy { up, down, ..ServicePolicy::default() })
     }
 
     #[test]
-    fn who_flaps_changes_nothing() {
+    fn flapping_health_is_not_stored() {
         let mut damping = Damping::default();
         let policy = policy(1, 2);
+
         for _ in 0..100 {
-            assert!(!damping.differs(WHO, Health::Passing, Health::Critical, &policy));
+            assert!(!damping.differs(INSTANCE, Health::Passing, Health::Critical, &policy));
             damping.forget("web", "1");
         }
         assert!(damping.streaks.is_empty());
     }
 
     #[test]
-    fn equal_reports_in_a_row_count_and_others_begin_anew() {
+    fn only_consecutive_equal_reports_count() {
         let mut damping = Damping::default();
         let policy = policy(2, 3);
-        let mut report = |written, reported| damping.differs(WHO, written, reported, &policy);
+        let mut report = |stored, reported| damping.differs(INSTANCE, stored, reported, &policy);
+
         assert!(!report(Health::Passing, Health::Critical));
         assert!(!report(Health::Passing, Health::Critical));
         assert!(!report(Health::Passing, Health::Warning));
@@ -114,21 +118,22 @@ mod tests {
         assert!(report(Health::Passing, Health::Warning));
         assert!(!report(Health::Warning, Health::Passing));
         assert!(report(Health::Warning, Health::Passing));
-        assert!(!damping.differs(WHO, Health::Passing, Health::Critical, &policy));
+        assert!(!damping.differs(INSTANCE, Health::Passing, Health::Critical, &policy));
         assert!(!damping.differs(("web", "1", 2), Health::Passing, Health::Critical, &policy));
     }
 
     #[test]
-    fn the_first_word_after_the_start_is_believed() {
+    fn first_report_after_start_is_stored_immediately() {
         let mut damping = Damping::default();
         let policy = policy(5, 5);
-        assert!(damping.differs(WHO, Health::Starting, Health::Critical, &policy));
+        assert!(damping.differs(INSTANCE, Health::Starting, Health::Critical, &policy));
     }
 
     #[test]
-    fn memory_is_bounded() {
+    fn streak_count_is_bounded() {
         let mut damping = Damping::default();
         let policy = policy(1, 2);
+
         for number in 0..STREAKS_MAX + 10 {
             let id = number.to_string();
             damping.differs(("web", &id, 1), Health::Passing, Health::Critical, &policy);

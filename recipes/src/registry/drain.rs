@@ -1,4 +1,4 @@
-//! Drains: an instance receives no new work until a deadline, and then stays out, returns or is
+//! Drains: an instance receives no new traffic until a deadline, and then stays out, returns or is
 //! removed, as the operator chose. The deadline is a lease; any process that notices its end
 //! completes the drain.
 
@@ -15,12 +15,12 @@ use crate::primitives::{Failure, Primitives};
 const DEADLINE_S: i64 = 300;
 
 /// Starts a drain, unless the same one is in progress.
-pub fn begin(drain: &mut Option<Drain>, wanted: &Drain, unix_ms: i64) {
-    let deadline_s = if wanted.deadline_s > 0 { wanted.deadline_s } else { DEADLINE_S };
-    let asked = Drain { deadline_s, over: false, since_unix_ms: 0, ..wanted.clone() };
-    let under_way = drain.as_ref().map(|drain| Drain { since_unix_ms: 0, ..drain.clone() });
-    if under_way.as_ref() != Some(&asked) {
-        *drain = Some(Drain { since_unix_ms: unix_ms, ..asked });
+pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
+    let deadline_s = if request.deadline_s > 0 { request.deadline_s } else { DEADLINE_S };
+    let requested = Drain { deadline_s, over: false, since_unix_ms: 0, ..request.clone() };
+    let active = drain.as_ref().map(|drain| Drain { since_unix_ms: 0, ..drain.clone() });
+    if active.as_ref() != Some(&requested) {
+        *drain = Some(Drain { since_unix_ms: unix_ms, ..requested });
     }
 }
 
@@ -34,35 +34,40 @@ impl<P: Primitives> Registry<P> {
     /// Completes a drain after its deadline. Returns false if the state has changed.
     pub(super) async fn end_drain(&self, service: &str, id: &str) -> Result<bool, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
-        let instance = key(InstanceKey::Instance);
-        let timer = key(InstanceKey::DrainTimer);
+        let instance_key = key(InstanceKey::Instance);
+        let timer_key = key(InstanceKey::DrainTimer);
         let alive = key(InstanceKey::Alive);
-        let draining = key(InstanceKey::Draining);
-        let (_, [held, alive]) = read_these(&self.primitives, [&instance, &alive]).await?;
-        let over = |transition: Transition| transition.absent(&timer);
+        let draining_key = key(InstanceKey::Draining);
+        let (_, [stored, alive]) = read_these(&self.primitives, [&instance_key, &alive]).await?;
+
+        let if_expired = |transition: Transition| transition.absent(&timer_key);
         // Clean up after an instance that is gone, or has returned without the drain.
-        let forget = over(Transition::default()).unchanged(&instance, held.as_ref()).delete(&draining);
-        let under_way =
-            held.and_then(StoredInstance::decode).and_then(|held| Some((held.record.drain.clone()?, held)));
-        let Some((drain, held)) = under_way else {
-            return Ok(forget.attempt(&self.primitives).await?.is_some());
+        let cleanup =
+            if_expired(Transition::default()).unchanged(&instance_key, stored.as_ref()).delete(&draining_key);
+        let active = stored
+            .and_then(StoredInstance::decode)
+            .and_then(|stored| Some((stored.record.drain.clone()?, stored)));
+        let Some((drain, stored)) = active else {
+            return Ok(cleanup.attempt(&self.primitives).await?.is_some());
         };
-        let mut record = held.record.clone();
+
+        let mut record = stored.record.clone();
         let transition = match drain.end() {
             End::Deregister => {
-                let lease = self.lease_for_tombstone(&held, alive.is_some()).await?;
-                let tombstone = Tombstone { incarnation: held.incarnation() };
-                over(self.removing(&held, &tombstone, lease))
+                let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
+                let tombstone = Tombstone { incarnation: stored.incarnation() };
+                if_expired(self.removing(&stored, &tombstone, lease))
             }
             end @ (End::StayOut | End::Return) => {
                 record.drain = (end == End::StayOut).then_some(Drain { over: true, ..drain });
-                over(Transition::default())
-                    .unchanged(&instance, Some(&held.kv))
-                    .put(&instance, &record, held.kv.lease)
-                    .project(Some(&held.record), Some(&record))
-                    .delete(&draining)
+                if_expired(Transition::default())
+                    .unchanged(&instance_key, Some(&stored.kv))
+                    .put(&instance_key, &record, stored.kv.lease)
+                    .project(Some(&stored.record), Some(&record))
+                    .delete(&draining_key)
             }
         };
+
         Ok(transition.attempt(&self.primitives).await?.is_some())
     }
 }

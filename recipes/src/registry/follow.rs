@@ -1,4 +1,4 @@
-//! Follows services: a snapshot, then every change, and an honest report if changes were missed.
+//! Follows services: a snapshot, then every change, and a reset if changes were missed.
 //! The caller pulls; nothing runs between calls.
 
 use std::collections::VecDeque;
@@ -87,18 +87,19 @@ impl<P: Primitives> Follow<P> {
                     Some(part) => return Ok(Update::Part(part)),
                     None => match self.change_over().await {
                         Err(Failure::Compacted { at }) => return Ok(self.reset(at)),
-                        changed_over => changed_over?,
+                        result => result?,
                     },
                 },
                 State::Following { changes, mirror } => {
-                    if let Some(owed) = self.owed.take() {
-                        return Ok(owed);
+                    if let Some(update) = self.owed.take() {
+                        return Ok(update);
                     }
+
                     match changes.next().await {
                         Ok(change) => {
-                            let moved = mirror.apply(&change);
+                            let instance_changes = mirror.apply(&change);
                             self.told = change.revision;
-                            let delta = Delta::of(change.revision, moved, &self.selector);
+                            let delta = Delta::of(change.revision, instance_changes, &self.selector);
                             if !delta.is_empty() {
                                 return Ok(Update::Delta(delta));
                             }
@@ -142,11 +143,13 @@ impl<P: Primitives> Follow<P> {
             Err(failure) => return Err(failure),
         };
         self.told = revision;
+
         if after != 0 {
             self.owed.get_or_insert(Update::Resumed(revision));
             self.state = State::Snapshot { parts: VecDeque::new(), mirror };
             return Ok(None);
         }
+
         self.owed = Some(Update::End(revision));
         let selected: Vec<Instance> =
             mirror.instances().filter(|instance| selects(&self.selector, instance)).collect();
@@ -157,8 +160,8 @@ impl<P: Primitives> Follow<P> {
 
     /// Switches from the snapshot to watching the changes after it.
     async fn change_over(&mut self) -> Result<(), Failure> {
-        let before = std::mem::replace(&mut self.state, State::Begin { after: self.told });
-        if let State::Snapshot { mirror, .. } = before {
+        let previous = std::mem::replace(&mut self.state, State::Begin { after: self.told });
+        if let State::Snapshot { mirror, .. } = previous {
             let (key, range_end) = self.range.clone();
             let changes = self.registry.primitives.watch(key, range_end, self.told + 1).await?;
             self.state = State::Following { changes, mirror };

@@ -24,7 +24,7 @@ impl StoredInstance {
     }
 
     pub fn registration(&self) -> &Registration {
-        self.record.registration.as_ref().expect("`decode` takes no record without")
+        self.record.registration.as_ref().expect("`decode` rejects records without a registration")
     }
 
     pub fn incarnation(&self) -> i64 {
@@ -64,8 +64,8 @@ pub fn seen(record: &InstanceRecord, alive: bool, create_revision: i64, mod_revi
 /// Returns whether the instance should receive traffic. Silence does not matter until the instance
 /// is marked as lost.
 pub fn is_routable(record: &InstanceRecord) -> bool {
-    let serves = !record.lost && matches!(record.health(), Health::Passing | Health::Warning);
-    serves && record.drain.is_none() && !record.maintenance
+    let is_healthy = !record.lost && matches!(record.health(), Health::Passing | Health::Warning);
+    is_healthy && record.drain.is_none() && !record.maintenance
 }
 
 /// Returns the operator's override, or the registration's weight.

@@ -105,8 +105,8 @@ impl Keys {
         self.0.key(&[REGISTRY, service, kind.segment(), id])
     }
 
-    pub fn service_key(&self, whole: ServiceKey, service: &str) -> Vec<u8> {
-        self.0.key(&[REGISTRY, service, whole.segment()])
+    pub fn service_key(&self, kind: ServiceKey, service: &str) -> Vec<u8> {
+        self.0.key(&[REGISTRY, service, kind.segment()])
     }
 
     pub fn policy(&self, service: &str) -> Vec<u8> {
@@ -145,20 +145,22 @@ impl Keys {
         if segments.next()? != REGISTRY {
             return None;
         }
+
         let service = segments.next()?;
-        let what = segments.next()?;
+        let segment = segments.next()?;
         let id = segments.next();
         if segments.next().is_some() {
             return None;
         }
+
         match id {
             Some(id) => {
-                let kind = InstanceKey::ALL.into_iter().find(|kind| kind.segment() == what)?;
+                let kind = InstanceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
                 Some(ParsedKey::One { service, kind, id })
             }
             None => {
-                let whole = ServiceKey::ALL.into_iter().find(|whole| whole.segment() == what)?;
-                Some(ParsedKey::Service { service, whole })
+                let kind = ServiceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
+                Some(ParsedKey::Service { service, whole: kind })
             }
         }
     }
@@ -171,26 +173,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_says_what_it_is_and_lies_where_it_is_looked_for() {
+    fn keys_parse_back_and_lie_in_service_range() {
         let keys = Keys::new(Root::server());
         for service in ["web", "a/b", "100%", "ä"] {
             let (from, to) = keys.service(service);
             for kind in InstanceKey::ALL {
                 let key = keys.instance_key(kind, service, "x/1");
                 assert!(from <= key && key < to);
-                let place = ParsedKey::One { service: service.to_owned(), kind, id: "x/1".to_owned() };
-                assert_eq!(keys.parse(&key), Some(place));
+                let parsed = ParsedKey::One { service: service.to_owned(), kind, id: "x/1".to_owned() };
+                assert_eq!(keys.parse(&key), Some(parsed));
             }
-            for whole in ServiceKey::ALL {
-                let key = keys.service_key(whole, service);
+
+            for kind in ServiceKey::ALL {
+                let key = keys.service_key(kind, service);
                 assert!(from <= key && key < to);
-                assert_eq!(keys.parse(&key), Some(ParsedKey::Service { service: service.to_owned(), whole }));
+                assert_eq!(
+                    keys.parse(&key),
+                    Some(ParsedKey::Service { service: service.to_owned(), whole: kind })
+                );
             }
+
             assert_eq!(keys.policy_of(&keys.policy(service)).as_deref(), Some(service));
-            let beginning: String = service.chars().take(2).collect();
-            let (from, to) = keys.services(&beginning);
+            let prefix: String = service.chars().take(2).collect();
+            let (from, to) = keys.services(&prefix);
             assert!((from..to).contains(&keys.service_key(ServiceKey::Protection, service)));
         }
+
         let (from, to) = keys.services("web");
         assert!(!(from..to).contains(&keys.service_key(ServiceKey::Protection, "we")));
         assert_eq!(keys.parse(&keys.policy("web")), None);

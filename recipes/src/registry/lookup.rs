@@ -27,18 +27,21 @@ impl<P: Primitives> Registry<P> {
     /// Returns the selected instances at one revision, in order and in pages.
     pub async fn lookup(&self, request: LookupRequest) -> Result<LookupResponse, Error> {
         request::lookup(&request)?;
+
         let freshness = if request.serializable { Freshness::AtHand } else { Freshness::Newest };
         let range = self.range_of(request.services.as_ref());
         let after = request.after.unwrap_or_default();
         let (mirror, revision) = self.load(&range, after.revision, freshness).await?;
+
         let limit = if request.limit == 0 { INSTANCES_MAX } else { request.limit } as usize;
         let selector = request.selector.unwrap_or_default();
-        let behind = (after.service.as_str(), after.id.as_str());
+        let cursor = (after.service.as_str(), after.id.as_str());
         let mut selected = mirror
             .instances()
-            .filter(|instance| place(instance) > behind && selects(&selector, instance))
+            .filter(|instance| place(instance) > cursor && selects(&selector, instance))
             .take(limit + 1)
             .collect::<Vec<Instance>>();
+
         let more = selected.len() > limit;
         selected.truncate(limit);
         let next = selected.last().filter(|_| more).map(|last| {
@@ -57,6 +60,7 @@ impl<P: Primitives> Registry<P> {
     /// Lists services by name, each with its counts.
     pub async fn list_services(&self, request: ListServicesRequest) -> Result<ListServicesResponse, Error> {
         request::list_services(&request)?;
+
         let limit = if request.limit == 0 { SERVICES } else { request.limit };
         let (mut from, to) = self.keys.policies(&request.prefix);
         if !request.after.is_empty() {
@@ -71,6 +75,7 @@ impl<P: Primitives> Registry<P> {
         };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
+
         let mut services = Vec::with_capacity(response.kvs.len());
         for kv in &response.kvs {
             let Some(name) = self.keys.policy_of(&kv.key) else { continue };
@@ -96,20 +101,20 @@ impl<P: Primitives> Registry<P> {
         freshness: Freshness,
     ) -> Result<(Mirror, i64), Failure> {
         let mut mirror = Mirror::new(self.keys.clone());
-        let mut again = Attempts::default();
+        let mut attempts = Attempts::default();
         loop {
-            let read = self.each(range, revision, freshness, false, |kv| mirror.load(kv)).await;
-            match read {
+            let result = self.each(range, revision, freshness, false, |kv| mirror.load(kv)).await;
+            match result {
                 Ok(revision) => return Ok((mirror, revision)),
                 // The revision was the latest at the start and has been compacted since.
-                Err(failure @ Failure::Compacted { .. }) if revision == 0 => again.after(failure)?,
+                Err(failure @ Failure::Compacted { .. }) if revision == 0 => attempts.after(failure)?,
                 Err(failure) => return Err(failure),
             }
             mirror = Mirror::new(self.keys.clone());
         }
     }
 
-    /// Passes every key of the range at one revision to the callback, in portions, and returns the
+    /// Passes every key of the range at one revision to the callback, in pages, and returns the
     /// revision.
     pub(super) async fn each(
         &self,
@@ -117,11 +122,12 @@ impl<P: Primitives> Registry<P> {
         revision: i64,
         freshness: Freshness,
         keys_only: bool,
-        mut take: impl FnMut(KeyValue),
+        mut visit: impl FnMut(KeyValue),
     ) -> Result<i64, Failure> {
         let mut from = from.clone();
         let mut revision = revision;
         let mut serializable = freshness == Freshness::AtHand;
+
         loop {
             let range = RangeRequest {
                 key: from.into(),
@@ -136,11 +142,15 @@ impl<P: Primitives> Registry<P> {
             if revision == 0 {
                 revision = header.map_or(0, |header| header.revision);
             }
+
             let last = kvs.last().map(|kv| kv.key.clone());
-            kvs.into_iter().for_each(&mut take);
+            for kv in kvs {
+                visit(kv);
+            }
+
             let Some(last) = last.filter(|_| more) else { return Ok(revision) };
             from = [&last[..], &[0]].concat();
-            // The member that answered has this revision, and its content cannot change.
+            // The member that responded has this revision, and its content cannot change.
             serializable = true;
         }
     }
@@ -148,7 +158,10 @@ impl<P: Primitives> Registry<P> {
 
 /// Returns the sort key: service and id.
 fn place(instance: &Instance) -> (&str, &str) {
-    instance.registration.as_ref().map_or(("", ""), |of| (of.service.as_str(), of.id.as_str()))
+    instance
+        .registration
+        .as_ref()
+        .map_or(("", ""), |registration| (registration.service.as_str(), registration.id.as_str()))
 }
 
 fn service_summary(name: String, policy_kv: &KeyValue, mirror: &Mirror) -> Service {

@@ -22,12 +22,12 @@ pub struct ServiceCounts {
 }
 
 /// Returns whether the protection applies, so that no instance may be marked as lost.
-pub fn is_mass(standing: &ServiceCounts, policy: &Policy) -> bool {
-    let lost = (standing.lost_lately + standing.unheard) as u64;
-    let of = standing.instances.saturating_sub(standing.lost_before) as u64;
-    standing.unheard > 0
+pub fn is_mass(counts: &ServiceCounts, policy: &Policy) -> bool {
+    let lost = (counts.lost_lately + counts.unheard) as u64;
+    let total = counts.instances.saturating_sub(counts.lost_before) as u64;
+    counts.unheard > 0
         && lost >= u64::from(policy.protect_min)
-        && lost * 100 > of * u64::from(policy.max_loss_percent)
+        && lost * 100 > total * u64::from(policy.max_loss_percent)
 }
 
 #[cfg(test)]
@@ -36,13 +36,13 @@ mod tests {
 
     use super::*;
 
-    fn mass(instances: usize, lost_before: usize, lost_lately: usize, unheard: usize) -> bool {
-        let standing = ServiceCounts { instances, lost_before, lost_lately, unheard };
-        is_mass(&standing, &Policy::of(&ServicePolicy::default()))
+    fn mass(instances: usize, lost_before: usize, recently_lost: usize, silent: usize) -> bool {
+        let counts = ServiceCounts { instances, lost_before, lost_lately: recently_lost, unheard: silent };
+        is_mass(&counts, &Policy::of(&ServicePolicy::default()))
     }
 
     #[test]
-    fn more_than_the_share_and_three_at_least() {
+    fn mass_loss_requires_percentage_and_minimum() {
         assert!(!mass(10, 0, 0, 4));
         assert!(mass(10, 0, 0, 5));
         assert!(mass(10, 0, 4, 1));
@@ -52,15 +52,15 @@ mod tests {
     }
 
     #[test]
-    fn who_was_lost_long_ago_does_not_count() {
+    fn losses_before_the_window_are_ignored() {
         assert!(!mass(20, 10, 0, 4));
         assert!(mass(20, 10, 0, 5));
     }
 
     #[test]
-    fn protection_can_be_off() {
-        let standing = ServiceCounts { instances: 10, unheard: 10, ..ServiceCounts::default() };
-        let off = ServicePolicy { max_loss_percent: 101, ..ServicePolicy::default() };
-        assert!(!is_mass(&standing, &Policy::of(&off)));
+    fn protection_is_disabled_above_100_percent() {
+        let counts = ServiceCounts { instances: 10, unheard: 10, ..ServiceCounts::default() };
+        let disabled = ServicePolicy { max_loss_percent: 101, ..ServicePolicy::default() };
+        assert!(!is_mass(&counts, &Policy::of(&disabled)));
     }
 }

@@ -31,7 +31,7 @@ struct MirroredInstance {
 
 impl MirroredInstance {
     fn instance(&self) -> Option<Instance> {
-        self.held.as_ref().map(|held| held.instance(self.alive))
+        self.held.as_ref().map(|stored| stored.instance(self.alive))
     }
 }
 
@@ -64,20 +64,22 @@ impl Mirror {
             if let Some(ParsedKey::One { service, kind, id }) = self.keys.parse(&kv.key) {
                 let before = || self.instance(&service, &id);
                 let name = (service.clone(), id.clone());
-                let entry = touched.entry(name).or_insert_with(|| (before(), false));
-                entry.1 |= kind == InstanceKey::Tombstone && is_put(event);
+                let (_, deregistered) = touched.entry(name).or_insert_with(|| (before(), false));
+                *deregistered |= kind == InstanceKey::Tombstone && is_put(event);
             }
+
             if is_put(event) {
                 self.put(kv.clone());
             } else {
                 self.delete(&kv.key);
             }
         }
-        let moved = touched.into_iter().map(|((service, id), (before, deregistered))| {
+
+        let changes = touched.into_iter().map(|((service, id), (before, deregistered))| {
             let after = self.instance(&service, &id);
             InstanceChange { service, id, before, after, deregistered }
         });
-        moved.filter(|moved| moved.before != moved.after).collect()
+        changes.filter(|change| change.before != change.after).collect()
     }
 
     pub fn instance(&self, service: &str, id: &str) -> Option<Instance> {
@@ -117,13 +119,13 @@ impl Mirror {
                 kind: kind @ (InstanceKey::Instance | InstanceKey::Alive),
                 id,
             }) => {
-                let known = self.known(service.clone(), id.clone());
+                let entry = self.known(service.clone(), id.clone());
                 if kind == InstanceKey::Instance {
-                    known.held = None;
+                    entry.held = None;
                 } else {
-                    known.alive = false;
+                    entry.alive = false;
                 }
-                if *known == MirroredInstance::default() {
+                if *entry == MirroredInstance::default() {
                     self.forget(&service, &id);
                 }
             }
@@ -164,20 +166,22 @@ enum DeltaEntry {
 
 impl Delta {
     /// Returns the changes that concern a consumer with this selector.
-    pub fn of(revision: i64, moved: Vec<InstanceChange>, selector: &InstanceSelector) -> Delta {
-        let wanted = |instance: &Instance| selects(selector, instance);
-        let news = moved.into_iter().filter_map(|moved| {
-            let was = moved.before.as_ref().is_some_and(wanted);
-            let news = match moved.after {
-                Some(after) if wanted(&after) => DeltaEntry::Upsert(Box::new(after)),
-                Some(_) if was => DeltaEntry::Removal(removal::Reason::NotSelected),
-                None if was && moved.deregistered => DeltaEntry::Removal(removal::Reason::Deregistered),
-                None if was => DeltaEntry::Removal(removal::Reason::Expired),
+    pub fn of(revision: i64, changes: Vec<InstanceChange>, selector: &InstanceSelector) -> Delta {
+        let is_selected = |instance: &Instance| selects(selector, instance);
+        let entries = changes.into_iter().filter_map(|change| {
+            let was_selected = change.before.as_ref().is_some_and(is_selected);
+            let entry = match change.after {
+                Some(after) if is_selected(&after) => DeltaEntry::Upsert(Box::new(after)),
+                Some(_) if was_selected => DeltaEntry::Removal(removal::Reason::NotSelected),
+                None if was_selected && change.deregistered => {
+                    DeltaEntry::Removal(removal::Reason::Deregistered)
+                }
+                None if was_selected => DeltaEntry::Removal(removal::Reason::Expired),
                 Some(_) | None => return None,
             };
-            Some(((moved.service, moved.id), news))
+            Some(((change.service, change.id), entry))
         });
-        Delta { revision, news: news.collect() }
+        Delta { revision, news: entries.collect() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -191,16 +195,16 @@ impl Delta {
     }
 
     pub fn into_response(self) -> reply::Delta {
-        let mut told = reply::Delta { revision: self.revision, ..reply::Delta::default() };
-        for ((service, id), news) in self.news {
-            match news {
-                DeltaEntry::Upsert(instance) => told.upserts.push(*instance),
+        let mut response = reply::Delta { revision: self.revision, ..reply::Delta::default() };
+        for ((service, id), entry) in self.news {
+            match entry {
+                DeltaEntry::Upsert(instance) => response.upserts.push(*instance),
                 DeltaEntry::Removal(reason) => {
-                    told.removals.push(Removal { service, id, reason: reason.into() })
+                    response.removals.push(Removal { service, id, reason: reason.into() })
                 }
             }
         }
-        told
+        response
     }
 }
 

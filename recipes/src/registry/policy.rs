@@ -35,20 +35,21 @@ const REPORTS_MAX: u32 = 100;
 const DEREGISTER_AFTER_S_MAX: i64 = 30 * 86_400;
 
 impl Policy {
-    pub fn of(set: &ServicePolicy) -> Policy {
-        let or = |value: i64, default: i64| if value > 0 { value } else { default };
-        let or_small = |value: u32, default: u32| if value > 0 { value } else { default };
-        let ttl_s = or(set.ttl_s, TTL_S);
+    pub fn of(policy: &ServicePolicy) -> Policy {
+        let i64_or = |value: i64, default: i64| if value > 0 { value } else { default };
+        let u32_or = |value: u32, default: u32| if value > 0 { value } else { default };
+
+        let ttl_s = i64_or(policy.ttl_s, TTL_S);
         Policy {
             ttl_s,
-            up: or_small(set.up, UP),
-            down: or_small(set.down, DOWN),
-            deregister_after_s: or(set.deregister_after_s, DEREGISTER_AFTER * ttl_s),
-            min_available: set.min_available,
-            max_loss_percent: or_small(set.max_loss_percent, MAX_LOSS_PERCENT),
-            protect_min: or_small(set.protect_min, PROTECT_MIN),
-            window_s: or(set.window_s, ttl_s),
-            max_protect_s: or(set.max_protect_s, MAX_PROTECT_S),
+            up: u32_or(policy.up, UP),
+            down: u32_or(policy.down, DOWN),
+            deregister_after_s: i64_or(policy.deregister_after_s, DEREGISTER_AFTER * ttl_s),
+            min_available: policy.min_available,
+            max_loss_percent: u32_or(policy.max_loss_percent, MAX_LOSS_PERCENT),
+            protect_min: u32_or(policy.protect_min, PROTECT_MIN),
+            window_s: i64_or(policy.window_s, ttl_s),
+            max_protect_s: i64_or(policy.max_protect_s, MAX_PROTECT_S),
         }
     }
 
@@ -73,15 +74,17 @@ pub fn well_formed(policy: &ServicePolicy) -> Result<(), Refusal> {
     ];
     for (name, value, max) in seconds {
         if !(0..=max).contains(&value) {
-            let text = format!("the policy's {name} is {value}; choose 0 to {max}");
+            let text = format!("policy field {name} must be between 0 and {max}, got {value}");
             return Err(Refusal::new(Reason::TtlOutOfRange, text));
         }
     }
+
     for (name, value) in [("up", policy.up), ("down", policy.down)] {
         if value > REPORTS_MAX {
-            let text = format!("the policy's {name} is {value}; choose 0 to {REPORTS_MAX}");
+            let text = format!("policy field {name} must be between 0 and {REPORTS_MAX}, got {value}");
             return Err(Refusal::new(Reason::Invalid, text));
         }
     }
+
     policy.check.as_ref().map_or(Ok(()), remote::well_formed)
 }

@@ -20,34 +20,43 @@ const READ_AT_ONCE: usize = 100;
 
 impl<P: Primitives> Registry<P> {
     /// Updates all instances once, and deletes the marker when all match the policy.
-    pub(super) async fn project(&self, service: &str, mark: &KeyValue) -> Result<(), Failure> {
+    pub(super) async fn project(&self, service: &str, marker: &KeyValue) -> Result<(), Failure> {
         let policy_key = self.keys.policy(service);
-        let mark_key = self.keys.service_key(ServiceKey::Projecting, service);
+        let marker_key = self.keys.service_key(ServiceKey::Projecting, service);
         let (_, [policy]) = read_these(&self.primitives, [&policy_key]).await?;
-        let wanted = policy::decoded(policy.as_ref()).projections;
-        let mut behind = Vec::new();
-        let take =
-            |kv| behind.extend(StoredInstance::decode(kv).filter(|held| held.record.projections != wanted));
-        match self.each(&self.keys.instances(service), 0, Freshness::Newest, false, take).await {
+        let projections = policy::decoded(policy.as_ref()).projections;
+
+        let mut outdated = Vec::new();
+        let collect = |kv| {
+            outdated
+                .extend(StoredInstance::decode(kv).filter(|stored| stored.record.projections != projections))
+        };
+        match self.each(&self.keys.instances(service), 0, Freshness::Newest, false, collect).await {
             // The next check starts again.
             Err(Failure::Compacted { .. }) => return Ok(()),
-            read => read?,
+            result => result?,
         };
-        let as_policy_says = || Transition::default().unchanged(&policy_key, policy.as_ref());
-        let mut all = true;
-        for some in behind.chunks(AT_ONCE) {
-            let transition = some.iter().fold(as_policy_says(), |transition, held| {
-                let of = held.registration();
-                let key = self.keys.instance_key(InstanceKey::Instance, &of.service, &of.id);
-                let record = InstanceRecord { projections: wanted.clone(), ..held.record.clone() };
-                let transition = transition.unchanged(&key, Some(&held.kv)).put(&key, &record, held.kv.lease);
-                transition.project(Some(&held.record), Some(&record))
+
+        let if_policy_unchanged = || Transition::default().unchanged(&policy_key, policy.as_ref());
+        let mut all_updated = true;
+        for batch in outdated.chunks(AT_ONCE) {
+            let transition = batch.iter().fold(if_policy_unchanged(), |transition, stored| {
+                let registration = stored.registration();
+                let key =
+                    self.keys.instance_key(InstanceKey::Instance, &registration.service, &registration.id);
+                let record = InstanceRecord { projections: projections.clone(), ..stored.record.clone() };
+                let transition =
+                    transition.unchanged(&key, Some(&stored.kv)).put(&key, &record, stored.kv.lease);
+                transition.project(Some(&stored.record), Some(&record))
             });
-            all &= transition.attempt(&self.primitives).await?.is_some();
+            all_updated &= transition.attempt(&self.primitives).await?.is_some();
         }
-        if all {
-            let done = as_policy_says().unchanged(&mark_key, Some(mark)).delete(&mark_key);
-            let _otherwise_again = done.attempt(&self.primitives).await?;
+
+        if all_updated {
+            let remove_marker =
+                if_policy_unchanged().unchanged(&marker_key, Some(marker)).delete(&marker_key);
+            // After a conflict the marker remains, and the next check retries.
+            remove_marker.attempt(&self.primitives).await?;
         }
         Ok(())
     }
@@ -60,29 +69,36 @@ impl<P: Primitives> Registry<P> {
         projections: &[Projection],
     ) -> Result<Option<i64>, Error> {
         let mut others = Vec::new();
-        let take = |kv: KeyValue| {
+        let collect = |kv: KeyValue| {
             let name = self.keys.policy_of(&kv.key).filter(|name| name != service);
             others.extend(name.map(|name| (name, policy::decoded(Some(&kv)).projections)));
         };
-        let read_at = match self.each(&self.keys.policies(""), 0, Freshness::Newest, false, take).await {
+        let revision = match self.each(&self.keys.policies(""), 0, Freshness::Newest, false, collect).await {
             Err(Failure::Compacted { .. }) => return Ok(None),
-            read => read?,
+            result => result?,
         };
-        for (name, theirs) in &others {
-            let meets = |one: &&Projection| theirs.iter().any(|other| projection::overlap(one, other));
-            if let Some(met) = projections.iter().find(meets) {
-                let prefix = projection::prefix(met).unwrap_or_default();
+
+        for (name, other_projections) in &others {
+            let overlaps = |candidate: &&Projection| {
+                other_projections.iter().any(|other| projection::overlap(candidate, other))
+            };
+            if let Some(overlapping) = projections.iter().find(overlaps) {
+                let prefix = projection::prefix(overlapping).unwrap_or_default();
                 let prefix = String::from_utf8_lossy(&prefix);
-                let text =
-                    format!("a projection to {prefix:?} meets one of service {name:?}; choose another");
+                let text = format!(
+                    "projection prefix {prefix:?} overlaps a projection of service {name:?}; choose another prefix"
+                );
                 return Err(Refusal::new(Reason::PolicyConflict, text).into());
             }
         }
+
+        // A service whose projections are changing may still have keys under its old prefixes.
         for others in others.chunks(READ_AT_ONCE) {
-            let marks = others.iter().map(|(name, _)| self.keys.service_key(ServiceKey::Projecting, name));
-            let marks: Vec<Vec<u8>> = marks.collect();
-            let Read { kvs, .. } = read(&self.primitives, &marks, Freshness::Newest).await?;
-            let changing = others.iter().zip(kvs).filter(|(_, mark)| mark.is_some());
+            let marker_keys =
+                others.iter().map(|(name, _)| self.keys.service_key(ServiceKey::Projecting, name));
+            let marker_keys: Vec<Vec<u8>> = marker_keys.collect();
+            let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Newest).await?;
+            let changing = others.iter().zip(kvs).filter(|(_, marker)| marker.is_some());
             let changing: Vec<&str> = changing.map(|((name, _), _)| name.as_str()).collect();
             for name in &changing {
                 self.reconcile(name).await?;
@@ -91,6 +107,6 @@ impl<P: Primitives> Registry<P> {
                 return Ok(None);
             }
         }
-        Ok(Some(read_at))
+        Ok(Some(revision))
     }
 }

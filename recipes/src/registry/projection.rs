@@ -36,24 +36,27 @@ pub fn shown(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
     let Some(registration) = record.registration.as_ref().filter(|_| instance::is_routable(record)) else {
         return BTreeMap::new();
     };
+
     let pair = |projection: &Projection| {
         let mut endpoints = registration.endpoints.iter();
-        let wanted =
+        let is_selected =
             |endpoint: &&Endpoint| projection.endpoint.is_empty() || endpoint.name == projection.endpoint;
-        let endpoint = endpoints.find(wanted).filter(|endpoint| is_host(&endpoint.host))?;
+        let endpoint = endpoints.find(is_selected).filter(|endpoint| is_host(&endpoint.host))?;
+
         let mut key = prefix(projection)?;
         let value = match projection.into.as_ref()? {
             Into::Naming(_) => {
                 escape(&registration.id, &mut key);
                 naming(endpoint)
             }
-            Into::Skydns(into) => {
+            Into::Skydns(config) => {
                 key.extend(label(&registration.id).into_bytes());
-                skydns(endpoint, instance::weight(record), into)
+                skydns(endpoint, instance::weight(record), config)
             }
         };
         Some((key, value))
     };
+
     record.projections.iter().filter_map(pair).collect()
 }
 
@@ -63,10 +66,11 @@ impl Transition {
     pub fn project(self, before: Option<&InstanceRecord>, after: Option<&InstanceRecord>) -> Transition {
         let before = before.map(shown).unwrap_or_default();
         let after = after.map(shown).unwrap_or_default();
-        let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
-        let came = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
-        let came = came.map(|(key, value)| (key.clone(), Some(value.clone())));
-        self.show(gone.chain(came).collect::<Vec<_>>())
+
+        let deletes = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
+        let puts = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
+        let puts = puts.map(|(key, value)| (key.clone(), Some(value.clone())));
+        self.show(deletes.chain(puts).collect::<Vec<_>>())
     }
 }
 
@@ -84,9 +88,9 @@ pub fn prefix(projection: &Projection) -> Option<Vec<u8>> {
 }
 
 /// Returns whether one projection's keys are within the other's.
-pub fn overlap(one: &Projection, other: &Projection) -> bool {
-    match (prefix(one), prefix(other)) {
-        (Some(one), Some(other)) => one.starts_with(&other) || other.starts_with(&one),
+pub fn overlap(left: &Projection, right: &Projection) -> bool {
+    match (prefix(left), prefix(right)) {
+        (Some(left), Some(right)) => left.starts_with(&right) || right.starts_with(&left),
         _ => false,
     }
 }
@@ -94,28 +98,33 @@ pub fn overlap(one: &Projection, other: &Projection) -> bool {
 pub fn well_formed(projections: &[Projection], root: &Root) -> Result<(), Refusal> {
     if projections.len() > PROJECTIONS_MAX {
         let count = projections.len();
-        return Err(invalid(format!("{count} projections are too many: {PROJECTIONS_MAX} at the most")));
+        return Err(invalid(format!("at most {PROJECTIONS_MAX} projections are allowed, got {count}")));
     }
-    for (number, projection) in projections.iter().enumerate() {
+
+    for (index, projection) in projections.iter().enumerate() {
         match &projection.into {
-            Some(Into::Naming(into)) => well_formed_naming(into)?,
-            Some(Into::Skydns(into)) => well_formed_skydns(into)?,
-            None => return Err(invalid("a projection says not into what: name `naming` or `skydns`")),
+            Some(Into::Naming(config)) => well_formed_naming(config)?,
+            Some(Into::Skydns(config)) => well_formed_skydns(config)?,
+            None => return Err(invalid("projection has no type; set `naming` or `skydns`")),
         }
         if projection.endpoint.len() > TARGET_BYTES_MAX {
-            return Err(invalid("the name of a projection's endpoint is longer than any endpoint's"));
+            return Err(invalid(format!(
+                "a projection's endpoint name must be at most {TARGET_BYTES_MAX} bytes long, got {}",
+                projection.endpoint.len()
+            )));
         }
+
         let prefix = prefix(projection).unwrap_or_default();
         if prefix.starts_with(root.as_bytes()) || root.as_bytes().starts_with(&prefix) {
             let prefix = String::from_utf8_lossy(&prefix);
             let root = String::from_utf8_lossy(root.as_bytes());
             return Err(invalid(format!(
-                "a projection to {prefix:?} would write what is the registry's own ({root:?}); choose another place"
+                "projection prefix {prefix:?} overlaps the reserved prefix {root:?}; choose another prefix"
             )));
         }
-        if projections[..number].iter().any(|other| overlap(projection, other)) {
+        if projections[..index].iter().any(|other| overlap(projection, other)) {
             let prefix = String::from_utf8_lossy(&prefix);
-            return Err(invalid(format!("two projections meet at {prefix:?}; give each a place of its own")));
+            return Err(invalid(format!("two projections overlap at {prefix:?}; use separate prefixes")));
         }
     }
     Ok(())
@@ -126,28 +135,31 @@ fn well_formed_naming(Naming { target }: &Naming) -> Result<(), Refusal> {
     if is_bounded && !target.ends_with('/') && !target.bytes().any(|byte| byte.is_ascii_control()) {
         return Ok(());
     }
+
     Err(invalid(format!(
-        "{target:?} is no target: 1 to {TARGET_BYTES_MAX} bytes as behind `etcd:///`, no `/` at the end"
+        "invalid target {target:?}: expected the part after `etcd:///`, 1 to {TARGET_BYTES_MAX} bytes without a trailing `/`"
     )))
 }
 
 fn well_formed_skydns(SkyDns { domain, path, ttl_s }: &SkyDns) -> Result<(), Refusal> {
-    let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
-            && label.bytes().all(|byte| is_word(byte) && !byte.is_ascii_uppercase())
+            && label.bytes().all(|byte| is_name_byte(byte) && !byte.is_ascii_uppercase())
             && label != WILDCARD
     };
     if domain.len() > DOMAIN_BYTES_MAX || !domain.split('.').all(is_label) {
         return Err(invalid(format!(
-            "{domain:?} is no domain: at most {DOMAIN_BYTES_MAX} bytes, labels of `a-z`, `0-9`, `-`, `_` with dots between"
+            "invalid domain {domain:?}: expected at most {DOMAIN_BYTES_MAX} bytes of dot-separated labels of `a-z`, `0-9`, `-` and `_`"
         )));
     }
+
     let is_segment =
-        |segment: &str| (1..=LABEL_BYTES_MAX).contains(&segment.len()) && segment.bytes().all(is_word);
+        |segment: &str| (1..=LABEL_BYTES_MAX).contains(&segment.len()) && segment.bytes().all(is_name_byte);
     if !path.is_empty() && !path.strip_prefix('/').is_some_and(is_segment) {
-        return Err(invalid(format!("{path:?} is no path: write one segment, as `/skydns`")));
+        return Err(invalid(format!("invalid path {path:?}: expected one segment, such as `/skydns`")));
     }
+
     if *ttl_s != 0 { check::ttl_s(*ttl_s) } else { Ok(()) }
 }
 
@@ -163,29 +175,30 @@ fn naming(Endpoint { host, port, .. }: &Endpoint) -> String {
 }
 
 /// CoreDNS reads a weight of 0 as none, which means 100.
-fn skydns(Endpoint { host, port, .. }: &Endpoint, weight: u32, into: &SkyDns) -> String {
+fn skydns(Endpoint { host, port, .. }: &Endpoint, weight: u32, config: &SkyDns) -> String {
     let weight = weight.max(1);
-    let ttl_s = if into.ttl_s > 0 { into.ttl_s } else { TTL_S };
+    let ttl_s = if config.ttl_s > 0 { config.ttl_s } else { TTL_S };
     format!(r#"{{"host":"{host}","port":{port},"weight":{weight},"ttl":{ttl_s}}}"#)
 }
 
 /// Returns the id if it is a valid label and cannot be confused with a generated one. Otherwise
 /// returns its valid part with a checksum of the whole id.
 fn label(id: &str) -> String {
-    let may_stand = |letter: &char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || *letter == '-';
+    let is_allowed = |letter: &char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || *letter == '-';
     let is_label = (1..=LABEL_BYTES_MAX).contains(&id.len())
-        && id.chars().all(|letter| may_stand(&letter))
+        && id.chars().all(|letter| is_allowed(&letter))
         && !id.starts_with('-')
         && !id.ends_with('-');
     if is_label && id != WILDCARD && !ends_in_sum(id) {
         return id.to_owned();
     }
+
     let letters = id.chars().map(|letter| letter.to_ascii_lowercase());
-    let kept: String =
-        letters.map(|letter| if may_stand(&letter) { letter } else { '-' }).take(KEPT_BYTES_MAX).collect();
-    match kept.trim_matches('-') {
+    let sanitized: String =
+        letters.map(|letter| if is_allowed(&letter) { letter } else { '-' }).take(KEPT_BYTES_MAX).collect();
+    match sanitized.trim_matches('-') {
         "" => format!("i-{:016x}", sum(id)),
-        kept => format!("{kept}-{:016x}", sum(id)),
+        sanitized => format!("{sanitized}-{:016x}", sum(id)),
     }
 }
 
@@ -196,8 +209,9 @@ fn ends_in_sum(label: &str) -> bool {
 
 /// FNV-1a, 64 bits. A deliberate collision only makes two instances of one service share a key.
 fn sum(id: &str) -> u64 {
-    id.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
+    id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
 }
 
 fn invalid(text: impl std::convert::Into<String>) -> Refusal {
@@ -240,6 +254,7 @@ mod tests {
             projections: vec![projection],
             ..InstanceRecord::default()
         };
+
         shown(&record).into_iter().map(|(key, value)| (String::from_utf8(key).unwrap(), value)).collect()
     }
 
@@ -248,18 +263,20 @@ mod tests {
     }
 
     #[test]
-    fn each_reader_finds_its_form() {
+    fn projections_use_naming_and_skydns_formats() {
         let found = shows(into_naming("services/web"), "10.0.0.1:80/a", "10.0.0.1");
         assert_eq!(found, pair("services/web/10.0.0.1:80%2Fa", r#"{"Op":0,"Addr":"10.0.0.1:80"}"#));
+
         let grpc = Projection { endpoint: "grpc".to_owned(), ..into_naming("web") };
         assert_eq!(shows(grpc, "a", "fd00::1"), pair("web/a", r#"{"Op":0,"Addr":"[fd00::1]:90"}"#));
+
         let found = shows(into_skydns("web.services.local", ""), "a-1", "10.0.0.1");
         let value = r#"{"host":"10.0.0.1","port":80,"weight":100,"ttl":30}"#;
         assert_eq!(found, pair("/skydns/local/services/web/a-1", value));
     }
 
     #[test]
-    fn what_no_reader_could_use_is_not_shown() {
+    fn projection_omits_missing_endpoints_and_invalid_hosts() {
         let other = Projection { endpoint: "metrics".to_owned(), ..into_naming("web") };
         assert_eq!(shows(other, "a", "10.0.0.1"), []);
         for host in ["a\"b", "a b", "ä", "[::1]"] {
@@ -268,12 +285,15 @@ mod tests {
     }
 
     #[test]
-    fn every_id_becomes_a_label_and_no_two_become_the_same() {
+    fn ids_map_to_distinct_valid_dns_labels() {
         let long = "x".repeat(128);
-        let taken = label("Web-1");
-        let ids =
-            ["web-1", "Web-1", "WEB-1", "web.1", "web/1", "-web-1", "any", "i", "ä", "ö", "-", &long, &taken];
+        let generated = label("Web-1");
+        let ids = [
+            "web-1", "Web-1", "WEB-1", "web.1", "web/1", "-web-1", "any", "i", "ä", "ö", "-", &long,
+            &generated,
+        ];
         let labels: std::collections::BTreeSet<String> = ids.iter().map(|id| label(id)).collect();
+
         assert_eq!(labels.len(), ids.len(), "{labels:?}");
         assert!(labels.contains("web-1") && !labels.contains("any"));
         for label in &labels {
@@ -283,9 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn none_reaches_into_the_registrys_keys_or_anothers() {
+    fn validation_rejects_malformed_and_overlapping_prefixes() {
         let root = Root::server();
         let refused = |projections: &[Projection]| well_formed(projections, &root).is_err();
+
         for target in ["", "a/", "/_tenure", "/_tenure/registry/web/instance", "a\n", &"x".repeat(257)] {
             assert!(refused(&[into_naming(target)]), "{target:?}");
         }
@@ -295,19 +316,21 @@ mod tests {
         for path in ["skydns", "/", "/a/b", "/_tenure", "/a b"] {
             assert!(refused(&[into_skydns("web.local", path)]), "{path:?}");
         }
+
         let outer = into_skydns("local", "");
         let inner = into_skydns("web.local", "");
         assert!(overlap(&outer, &inner) && refused(&[outer.clone(), inner.clone()]));
         assert!(overlap(&into_naming("/skydns/local"), &inner));
         assert!(!overlap(&into_naming("web"), &into_naming("web2")));
-        let well = [
+
+        let valid = [
             into_naming("_tenure/web"),
             into_naming("services/web"),
             into_skydns("web.local", "/dns"),
             inner,
         ];
-        assert!(!refused(&well));
-        assert!(refused(&[&well[..], &[into_naming("fifth")]].concat()));
+        assert!(!refused(&valid));
+        assert!(refused(&[&valid[..], &[into_naming("fifth")]].concat()));
         assert!(refused(&[Projection::default()]));
     }
 }

@@ -52,7 +52,7 @@ impl<P: Primitives> Registry<P> {
                 Err(failure) => return Err(failure),
             }
         }
-        Err(Failure::contended(format!("service {service:?} changes faster than it can be read; ask again")))
+        Err(Failure::contended(format!("too many concurrent changes to service {service:?}; retry")))
     }
 
     /// Checks all services. Called by a process that takes over this duty and does not know what is
@@ -60,8 +60,9 @@ impl<P: Primitives> Registry<P> {
     pub async fn reconcile_all(&self) -> Result<(), Failure> {
         let mut services = Vec::new();
         let policies = self.keys.policies("");
-        let take = |kv: tenure_proto::mvccpb::KeyValue| services.extend(self.keys.policy_of(&kv.key));
-        self.each(&policies, 0, Freshness::Newest, true, take).await?;
+        let collect = |kv: tenure_proto::mvccpb::KeyValue| services.extend(self.keys.policy_of(&kv.key));
+        self.each(&policies, 0, Freshness::Newest, true, collect).await?;
+
         for service in services {
             self.reconcile(&service).await?;
         }
@@ -71,6 +72,7 @@ impl<P: Primitives> Registry<P> {
     /// Completes one transition. Returns whether another check is worthwhile.
     async fn reconcile_once(&self, service: &str) -> Result<bool, Failure> {
         let survey = self.survey(service).await?;
+
         let drained = survey.drained();
         for id in &drained {
             self.end_drain(service, id).await?;
@@ -79,27 +81,30 @@ impl<P: Primitives> Registry<P> {
             // This may have removed instances, which must not be counted below.
             return Ok(true);
         }
-        if let Some(mark) = &survey.projecting {
-            self.project(service, mark).await?;
+
+        if let Some(marker) = &survey.projecting {
+            self.project(service, marker).await?;
             return Ok(true);
         }
-        let unheard = survey.unheard();
+
+        let silent = survey.unheard();
         if survey.protection.is_some() {
-            return self.reconcile_protected(service, &survey, unheard).await;
+            return self.reconcile_protected(service, &survey, silent).await;
         }
         if survey.is_empty() {
             self.forget_if_empty(service).await?;
         }
-        if unheard.is_empty() {
+        if silent.is_empty() {
             return Ok(false);
         }
+
         let (_, [policy]) = read_these(&self.primitives, [&self.keys.policy(service)]).await?;
         let policy = Policy::stored(policy.as_ref());
-        let standing = survey.standing();
-        if is_mass(&standing, &policy) {
-            self.protect(service, &standing, &policy).await?;
+        let counts = survey.standing();
+        if is_mass(&counts, &policy) {
+            self.protect(service, &counts, &policy).await?;
         } else {
-            self.rewrite(service, &unheard, Rewrite::Lost, &policy).await?;
+            self.rewrite(service, &silent, Rewrite::Lost, &policy).await?;
         }
         Ok(true)
     }
@@ -108,44 +113,50 @@ impl<P: Primitives> Registry<P> {
         &self,
         service: &str,
         survey: &Survey,
-        unheard: Vec<String>,
+        silent: Vec<String>,
     ) -> Result<bool, Failure> {
         let (_, [policy]) = read_these(&self.primitives, [&self.keys.policy(service)]).await?;
         let policy = Policy::stored(policy.as_ref());
-        let lost_lately = survey.lost_lately();
-        if survey.protection_timer && !lost_lately.is_empty() {
-            self.rewrite(service, &lost_lately, Rewrite::TakenBack, &policy).await?;
+
+        // While the timer runs, recent losses are undone and silent instances stay.
+        let recently_lost = survey.lost_lately();
+        if survey.protection_timer && !recently_lost.is_empty() {
+            self.rewrite(service, &recently_lost, Rewrite::TakenBack, &policy).await?;
             return Ok(true);
         }
-        if survey.protection_timer && !unheard.is_empty() {
+        if survey.protection_timer && !silent.is_empty() {
             return Ok(false);
         }
-        if !unheard.is_empty() {
-            self.rewrite(service, &unheard, Rewrite::GivenUp, &policy).await?;
+
+        // The timer has expired, so instances that are still silent are lost.
+        if !silent.is_empty() {
+            self.rewrite(service, &silent, Rewrite::GivenUp, &policy).await?;
             return Ok(true);
         }
+
         let protection = self.keys.service_key(ServiceKey::Protection, service);
-        let end = Transition::default()
+        let transition = Transition::default()
             .unchanged(&protection, survey.protection.as_ref())
             .delete(&protection)
             .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
-        end.attempt(&self.primitives).await?;
+        transition.attempt(&self.primitives).await?;
         Ok(true)
     }
 
-    async fn protect(&self, service: &str, standing: &ServiceCounts, policy: &Policy) -> Result<(), Failure> {
+    async fn protect(&self, service: &str, counts: &ServiceCounts, policy: &Policy) -> Result<(), Failure> {
         let (lease, _) = self.grant(policy.max_protect_s).await?;
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let value = Protection {
-            lost: count(standing.lost_lately + standing.unheard),
-            instances: count(standing.instances - standing.lost_before),
+            lost: count(counts.lost_lately + counts.unheard),
+            instances: count(counts.instances - counts.lost_before),
             since_unix_ms: self.now_unix_ms(),
         };
+
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, service);
-        let begin = Transition::default().absent(&protection).put(&protection, &value, 0);
-        let begun = begin.put_empty(&timer, lease).attempt(&self.primitives).await?;
-        self.give_up(begun.is_none().then_some(lease)).await;
+        let transition = Transition::default().absent(&protection).put(&protection, &value, 0);
+        let committed = transition.put_empty(&timer, lease).attempt(&self.primitives).await?;
+        self.give_up(committed.is_none().then_some(lease)).await;
         Ok(())
     }
 
@@ -155,22 +166,23 @@ impl<P: Primitives> Registry<P> {
         &self,
         service: &str,
         ids: &[String],
-        how: Rewrite,
+        action: Rewrite,
         policy: &Policy,
     ) -> Result<(), Failure> {
         for ids in ids.chunks(ONE_LEASE) {
-            let leases = match how {
+            let leases = match action {
                 Rewrite::Lost => {
-                    let (stay, _) = self.grant(policy.deregister_after_s).await?;
-                    Leases { stay, window: self.grant(policy.window_s).await?.0 }
+                    let (retention, _) = self.grant(policy.deregister_after_s).await?;
+                    Leases { stay: retention, window: self.grant(policy.window_s).await?.0 }
                 }
                 Rewrite::GivenUp => {
                     Leases { stay: self.grant(policy.deregister_after_s).await?.0, window: 0 }
                 }
                 Rewrite::TakenBack => Leases::default(),
             };
+
             for ids in ids.chunks(AT_ONCE) {
-                self.rewrite_some(service, ids, how, leases).await?;
+                self.rewrite_some(service, ids, action, leases).await?;
             }
         }
         Ok(())
@@ -180,49 +192,54 @@ impl<P: Primitives> Registry<P> {
         &self,
         service: &str,
         ids: &[String],
-        how: Rewrite,
+        action: Rewrite,
         leases: Leases,
     ) -> Result<(), Failure> {
         let keys: Vec<Vec<u8>> =
             ids.iter().map(|id| self.keys.instance_key(InstanceKey::Instance, service, id)).collect();
         let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Newest).await?;
+
         let protection = self.keys.service_key(ServiceKey::Protection, service);
-        let begun = match how {
+        let base = match action {
             Rewrite::Lost => Transition::default().absent(&protection),
             Rewrite::GivenUp | Rewrite::TakenBack => Transition::default().present(&protection),
         };
-        let held = kvs.into_iter().flatten().filter_map(StoredInstance::decode);
-        let transition = held.fold(begun, |transition, held| self.rewriting(transition, &held, how, leases));
-        let _otherwise_decided_anew = transition.attempt(&self.primitives).await?;
+        let stored = kvs.into_iter().flatten().filter_map(StoredInstance::decode);
+        let transition =
+            stored.fold(base, |transition, stored| self.rewriting(transition, &stored, action, leases));
+
+        transition.attempt(&self.primitives).await?;
         Ok(())
     }
 
     fn rewriting(
         &self,
         transition: Transition,
-        held: &StoredInstance,
-        how: Rewrite,
+        stored: &StoredInstance,
+        action: Rewrite,
         leases: Leases,
     ) -> Transition {
-        let of = held.registration();
-        let key = |kind| self.keys.instance_key(kind, &of.service, &of.id);
-        let instance = key(InstanceKey::Instance);
-        let alive = key(InstanceKey::Alive);
-        let loss = key(InstanceKey::Loss);
+        let registration = stored.registration();
+        let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
+        let instance_key = key(InstanceKey::Instance);
+        let alive_key = key(InstanceKey::Alive);
+        let loss_key = key(InstanceKey::Loss);
+
         let record = InstanceRecord {
-            lost: how != Rewrite::TakenBack,
+            lost: action != Rewrite::TakenBack,
             health_since_unix_ms: self.now_unix_ms(),
-            ..held.record.clone()
+            ..stored.record.clone()
         };
         let transition = transition
-            .unchanged(&instance, Some(&held.kv))
-            .absent(&alive)
-            .put(&instance, &record, leases.stay)
-            .project(Some(&held.record), Some(&record));
-        match how {
-            Rewrite::Lost => transition.put_empty(&loss, leases.window),
+            .unchanged(&instance_key, Some(&stored.kv))
+            .absent(&alive_key)
+            .put(&instance_key, &record, leases.stay)
+            .project(Some(&stored.record), Some(&record));
+
+        match action {
+            Rewrite::Lost => transition.put_empty(&loss_key, leases.window),
             Rewrite::GivenUp => transition,
-            Rewrite::TakenBack => transition.delete(&loss),
+            Rewrite::TakenBack => transition.delete(&loss_key),
         }
     }
 }

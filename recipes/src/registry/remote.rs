@@ -1,5 +1,5 @@
-//! Remote instances: the members check their health and send their heartbeats. Here is what a
-//! service's policy says about that, and which services have such a policy.
+//! Remote instances: the members check their health and send their heartbeats. This module
+//! validates a policy's health check, and follows the services that have one.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(super) fn ttl_min_s(check: &HealthCheck) -> i64 {
     i64::try_from((6 * interval_ms(check) / 1_000).min(TTL_MIN_S_MAX)).unwrap_or_default()
 }
 
-/// Returns the time after which a check without an answer has failed, in milliseconds.
+/// Returns the time after which a check without a response has failed, in milliseconds.
 pub fn timeout_ms(check: &HealthCheck) -> u64 {
     u64::from(if check.timeout_ms == 0 { TIMEOUT_MS } else { check.timeout_ms.min(TIMEOUT_MS_MAX) })
 }
@@ -43,25 +43,27 @@ pub(super) fn well_formed(check: &HealthCheck) -> Result<(), Refusal> {
     match &check.question {
         Some(Question::Http(path)) if !is_path(path) => {
             return invalid(format!(
-                "the check's path {path:?} is none; write for example /healthz, at most {TEXT_BYTES_MAX} bytes"
+                "invalid health check path {path:?}: expected a path such as /healthz, at most {TEXT_BYTES_MAX} bytes long"
             ));
         }
         Some(Question::Grpc(service)) if service.len() > TEXT_BYTES_MAX => {
-            return invalid(format!("the check's gRPC service has more than {TEXT_BYTES_MAX} bytes"));
+            return invalid(format!("the health check's gRPC service name exceeds {TEXT_BYTES_MAX} bytes"));
         }
         None | Some(Question::Tcp(false)) => {
-            return invalid("the policy's check asks nothing; set `http`, `tcp` or `grpc`".to_owned());
+            return invalid("the health check has no type; set `http`, `tcp` or `grpc`".to_owned());
         }
         Some(_) => {}
     }
+
     if check.endpoint.len() > TEXT_BYTES_MAX {
-        return invalid(format!("the name of the check's endpoint has more than {TEXT_BYTES_MAX} bytes"));
+        return invalid(format!("the health check's endpoint name exceeds {TEXT_BYTES_MAX} bytes"));
     }
+
     for (name, value, max) in
         [("every_s", check.every_s, EVERY_S_MAX), ("timeout_ms", check.timeout_ms, TIMEOUT_MS_MAX)]
     {
         if value > max {
-            return invalid(format!("the check's {name} is {value}; choose 0 to {max}"));
+            return invalid(format!("health check field {name} must be between 0 and {max}, got {value}"));
         }
     }
     Ok(())
@@ -85,6 +87,7 @@ impl<P: Primitives> Registry<P> {
         let revision = self
             .each(&range, 0, Freshness::Newest, false, |kv| update(&mut policies, &self.keys, &kv, true))
             .await?;
+
         let changes = self.primitives.watch(range.0, range.1, revision + 1).await?;
         Ok(CheckedServices { keys: self.keys.clone(), policies, changes })
     }

@@ -27,13 +27,15 @@ type Checked = Result<(), Refusal>;
 /// Validates a request and returns its registration.
 pub fn register(request: &RegisterRequest) -> Result<&Registration, Refusal> {
     let Some(registration) = &request.registration else {
-        return Err(invalid("the call registers nothing: `registration` is missing"));
+        return Err(invalid("`registration` is required"));
     };
+
     names(&registration.service, &registration.id)?;
     incarnation(registration.incarnation, 1)?;
     if registration.sequence < 0 {
-        return Err(invalid(format!("sequence {} is less than 0", registration.sequence)));
+        return Err(invalid(format!("sequence must not be negative, got {}", registration.sequence)));
     }
+
     check::labels(&registration.labels)?;
     text("the version", &registration.version)?;
     text("the zone", &registration.zone)?;
@@ -41,35 +43,44 @@ pub fn register(request: &RegisterRequest) -> Result<&Registration, Refusal> {
         check::ttl_s(registration.ttl_s)?;
     }
     if let Some(weight) = registration.weight.filter(|weight| *weight > WEIGHT_MAX) {
-        return Err(invalid(format!("a weight of {weight} cannot be had: choose 0 to {WEIGHT_MAX}")));
+        return Err(invalid(format!("weight must be between 0 and {WEIGHT_MAX}, got {weight}")));
     }
+
     if registration.endpoints.len() > ENDPOINTS_MAX {
         let count = registration.endpoints.len();
-        return Err(invalid(format!("{count} endpoints are too many: {ENDPOINTS_MAX} at the most")));
+        return Err(invalid(format!("at most {ENDPOINTS_MAX} endpoints are allowed, got {count}")));
     }
     registration.endpoints.iter().try_for_each(endpoint)?;
+
     if registration.remote && registration.session != 0 {
-        return Err(invalid("a remote instance cannot depend on a session: the members keep it registered"));
+        return Err(invalid(
+            "a remote instance cannot have a session, because the cluster keeps it registered",
+        ));
     }
     if registration.remote && registration.endpoints.is_empty() {
-        return Err(invalid("a remote instance needs an endpoint, or the members cannot check it"));
+        return Err(invalid("a remote instance requires an endpoint for health checks"));
     }
+
     reported(request.health)?;
     check::note(&request.note)?;
     Ok(registration)
 }
 
 fn endpoint(endpoint: &Endpoint) -> Checked {
-    for (what, value) in
+    for (field, value) in
         [("name", &endpoint.name), ("host", &endpoint.host), ("protocol", &endpoint.protocol)]
     {
-        text(&format!("an endpoint's {what}"), value)?;
+        text(&format!("an endpoint's {field}"), value)?;
     }
+
     if endpoint.host.is_empty() {
-        return Err(invalid("an endpoint names no host"));
+        return Err(invalid("an endpoint's host is required"));
     }
     if !(1..=PORT_MAX).contains(&endpoint.port) {
-        return Err(invalid(format!("port {} of an endpoint is not 1 to {PORT_MAX}", endpoint.port)));
+        return Err(invalid(format!(
+            "an endpoint's port must be between 1 and {PORT_MAX}, got {}",
+            endpoint.port
+        )));
     }
     Ok(())
 }
@@ -78,9 +89,10 @@ pub fn heartbeats(heartbeats: &[Heartbeat]) -> Checked {
     if heartbeats.len() > HEARTBEATS_MAX {
         let count = heartbeats.len();
         return Err(invalid(format!(
-            "{count} heartbeats in one message are too many: {HEARTBEATS_MAX} at most"
+            "at most {HEARTBEATS_MAX} heartbeats are allowed per message, got {count}"
         )));
     }
+
     for beat in heartbeats {
         names(&beat.service, &beat.id)?;
         incarnation(beat.incarnation, 1)?;
@@ -99,11 +111,14 @@ pub fn deregister(request: &DeregisterRequest) -> Checked {
 pub fn set_instance(request: &SetInstanceRequest) -> Result<&Change, Refusal> {
     names(&request.service, &request.id)?;
     let Some(change) = &request.change else {
-        return Err(invalid("the call sets nothing: name drain, undrain, maintenance or weight"));
+        return Err(invalid("the request has no change; set drain, undrain, maintenance or weight"));
     };
+
     match change {
         Change::Drain(drain) => well_formed_drain(drain)?,
-        Change::Undrain(false) => return Err(invalid("undrain is false: to drain, send `drain`")),
+        Change::Undrain(false) => {
+            return Err(invalid("`undrain` must be true; to start a drain, set `drain`"));
+        }
         Change::Undrain(true) | Change::Maintenance(_) | Change::Weight(_) => {}
     }
     Ok(change)
@@ -114,7 +129,7 @@ fn well_formed_drain(drain: &Drain) -> Checked {
         check::ttl_s(drain.deadline_s)?;
     }
     if tenure_proto::tenure::v1::drain::End::try_from(drain.end).is_err() {
-        return Err(invalid(format!("a drain cannot end with {}", drain.end)));
+        return Err(invalid(format!("invalid drain end action {}", drain.end)));
     }
     check::note(&drain.reason)
 }
@@ -122,11 +137,12 @@ fn well_formed_drain(drain: &Drain) -> Checked {
 pub fn lookup(request: &LookupRequest) -> Checked {
     services(request.services.as_ref())?;
     selector(request.selector.as_ref())?;
+
     if request.limit > LOOKUP_MAX {
-        return Err(invalid(format!("a limit of {} is too much: 1 to {LOOKUP_MAX}", request.limit)));
+        return Err(invalid(format!("limit must be between 1 and {LOOKUP_MAX}, got {}", request.limit)));
     }
     if request.after.as_ref().is_some_and(|after| after.revision <= 0) {
-        return Err(invalid("`after` names no revision: send `next` of the reply before as it is"));
+        return Err(invalid("`after` has no revision; pass `next` from the previous response unchanged"));
     }
     Ok(())
 }
@@ -134,12 +150,13 @@ pub fn lookup(request: &LookupRequest) -> Checked {
 pub fn watch(request: &WatchInstancesRequest) -> Checked {
     services(request.services.as_ref())?;
     selector(request.selector.as_ref())?;
+
     if request.after_revision < 0 {
-        return Err(invalid(format!("{} is no revision", request.after_revision)));
+        return Err(invalid(format!("after_revision must not be negative, got {}", request.after_revision)));
     }
     if request.coalesce_ms > COALESCE_MS_MAX {
         let ms = request.coalesce_ms;
-        return Err(invalid(format!("changes cannot be kept {ms} ms: choose 0 to {COALESCE_MS_MAX}")));
+        return Err(invalid(format!("coalesce_ms must be between 0 and {COALESCE_MS_MAX}, got {ms}")));
     }
     Ok(())
 }
@@ -148,7 +165,7 @@ pub fn list_services(request: &ListServicesRequest) -> Checked {
     text("the prefix", &request.prefix)?;
     text("`after`", &request.after)?;
     if request.limit > SERVICES_MAX {
-        return Err(invalid(format!("a limit of {} is too much: 1 to {SERVICES_MAX}", request.limit)));
+        return Err(invalid(format!("limit must be between 1 and {SERVICES_MAX}, got {}", request.limit)));
     }
     Ok(())
 }
@@ -158,7 +175,7 @@ pub fn set_policy(request: &SetServicePolicyRequest) -> Result<&ServicePolicy, R
     service(&request.service)?;
     match &request.policy {
         Some(policy) => policy::well_formed(policy).map(|()| policy),
-        None => Err(invalid("the call sets no policy; an empty one stands for all defaults")),
+        None => Err(invalid("`policy` is required; an empty policy selects all defaults")),
     }
 }
 
@@ -182,43 +199,44 @@ fn services(services: Option<&ServiceRange>) -> Checked {
 fn selector(selector: Option<&InstanceSelector>) -> Checked {
     let Some(selector) = selector else { return Ok(()) };
     check::labels(&selector.labels)?;
-    for (what, count) in [
+
+    for (field, count) in [
         ("zones", selector.zones.len()),
         ("versions", selector.versions.len()),
         ("healths", selector.healths.len()),
     ] {
         if count > SELECTED_MAX {
             return Err(invalid(format!(
-                "{count} {what} to select are too many: {SELECTED_MAX} at the most"
+                "a selector can have at most {SELECTED_MAX} values in `{field}`, got {count}"
             )));
         }
     }
     Ok(())
 }
 
-fn incarnation(incarnation: i64, least: i64) -> Checked {
-    if incarnation >= least {
+fn incarnation(incarnation: i64, min: i64) -> Checked {
+    if incarnation >= min {
         return Ok(());
     }
     Err(invalid(format!(
-        "incarnation {incarnation} is less than {least}: take the time of the process's start"
+        "incarnation must be at least {min}, got {incarnation}; use the start time of the process"
     )))
 }
 
 /// Validates a reported health. Only the registry may set LOST.
 fn reported(health: i32) -> Checked {
     match Health::try_from(health) {
-        Ok(Health::Lost) => Err(invalid("an instance cannot report itself LOST; to leave, deregister")),
+        Ok(Health::Lost) => Err(invalid("an instance cannot report the health LOST; deregister it instead")),
         Ok(_) => Ok(()),
-        Err(_) => Err(invalid(format!("{health} is no health"))),
+        Err(_) => Err(invalid(format!("invalid health status {health}"))),
     }
 }
 
-fn text(what: &str, text: &str) -> Checked {
+fn text(field: &str, text: &str) -> Checked {
     if text.len() <= TEXT_BYTES_MAX {
         return Ok(());
     }
-    Err(invalid(format!("{what} has {} bytes, and at most {TEXT_BYTES_MAX} are allowed", text.len())))
+    Err(invalid(format!("{field} must be at most {TEXT_BYTES_MAX} bytes long, got {}", text.len())))
 }
 
 fn invalid(text: impl Into<String>) -> Refusal {

@@ -5,8 +5,9 @@ use tenure_proto::tenure::v1::{Instance, InstanceSelector};
 /// Returns whether the instance meets all conditions. An empty selector selects every instance.
 pub fn selects(selector: &InstanceSelector, instance: &Instance) -> bool {
     let Some(registration) = &instance.registration else { return false };
-    let any_of = |wanted: &[String], value: &String| wanted.is_empty() || wanted.contains(value);
+    let any_of = |allowed: &[String], value: &String| allowed.is_empty() || allowed.contains(value);
     let healths = &selector.healths;
+
     (instance.routable || !selector.routable)
         && (healths.is_empty() || healths.contains(&instance.health))
         && any_of(&selector.zones, &registration.zone)

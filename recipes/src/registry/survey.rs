@@ -1,5 +1,5 @@
-//! Determines a service's state from its keys alone: which exist and which have a lease shows who
-//! is alive, lost or draining.
+//! Determines a service's state without reading values. The existence and the leases of its keys
+//! show which instances are alive, lost or draining.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +27,8 @@ pub struct Survey {
 impl Survey {
     /// Returns the silent instances that are not marked as lost.
     pub fn unheard(&self) -> Vec<String> {
-        let unheard = self.instances.iter().filter(|(id, lost)| !**lost && !self.alive.contains(*id));
-        unheard.map(|(id, _)| id.clone()).collect()
+        let silent = self.instances.iter().filter(|(id, lost)| !**lost && !self.alive.contains(*id));
+        silent.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the instances marked as lost within the last window.
@@ -44,11 +44,11 @@ impl Survey {
 
     pub fn standing(&self) -> ServiceCounts {
         let lost = self.instances.values().filter(|lost| **lost).count();
-        let lost_lately = self.lost_lately().len();
+        let recently_lost = self.lost_lately().len();
         ServiceCounts {
             instances: self.instances.len(),
-            lost_before: lost - lost_lately,
-            lost_lately,
+            lost_before: lost - recently_lost,
+            lost_lately: recently_lost,
             unheard: self.unheard().len(),
         }
     }
@@ -57,8 +57,8 @@ impl Survey {
         self.instances.is_empty()
     }
 
-    fn take(&mut self, place: ParsedKey, kv: KeyValue) {
-        match place {
+    fn take(&mut self, key: ParsedKey, kv: KeyValue) {
+        match key {
             ParsedKey::One { kind: InstanceKey::Instance, id, .. } => {
                 self.instances.insert(id, kv.lease != 0);
             }
@@ -87,15 +87,16 @@ impl<P: Primitives> Registry<P> {
     pub(super) async fn survey(&self, service: &str) -> Result<Survey, Failure> {
         let mut survey = Survey::default();
         let range = self.keys.service(service);
-        let take = |kv: KeyValue| {
-            if let Some(place) = self.keys.parse(&kv.key) {
-                survey.take(place, kv);
+        let collect = |kv: KeyValue| {
+            if let Some(key) = self.keys.parse(&kv.key) {
+                survey.take(key, kv);
             }
         };
-        match self.each(&range, 0, Freshness::Newest, true, take).await {
+
+        match self.each(&range, 0, Freshness::Newest, true, collect).await {
             Ok(_) => Ok(survey),
             Err(Failure::Compacted { .. }) => {
-                Err(Failure::contended("a compaction overtook a read of the service; ask again"))
+                Err(Failure::contended("a compaction interrupted the read of the service; retry"))
             }
             Err(failure) => Err(failure),
         }

@@ -25,8 +25,8 @@ pub struct Transition {
 
 impl Transition {
     /// Requires that the key is as it was read, or still absent.
-    pub fn unchanged(self, key: &[u8], read: Option<&KeyValue>) -> Transition {
-        let revision = read.map_or(0, |kv| kv.mod_revision);
+    pub fn unchanged(self, key: &[u8], expected: Option<&KeyValue>) -> Transition {
+        let revision = expected.map_or(0, |kv| kv.mod_revision);
         let target = (CompareTarget::Mod, TargetUnion::ModRevision(revision));
         self.compare(CompareResult::Equal, target, key, &[])
     }
@@ -88,6 +88,7 @@ impl Transition {
                 None => self.delete(&key),
             };
         }
+
         let response = primitives.txn(self.txn).await?;
         Ok(response.succeeded.then(|| revision(&response)))
     }
@@ -139,6 +140,7 @@ pub async fn read(
     });
     let txn = TxnRequest { success: ranges.collect(), ..TxnRequest::default() };
     let response = primitives.txn(txn).await?;
+
     let revision = revision(&response);
     let kvs = response.responses.into_iter().map(|op| match op.response {
         Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
@@ -154,8 +156,11 @@ pub async fn read_these<const N: usize>(
 ) -> Result<(i64, [Option<KeyValue>; N]), Failure> {
     let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
     let Read { revision, kvs } = read(primitives, &keys, Freshness::Newest).await?;
+
     let kvs = <[Option<KeyValue>; N]>::try_from(kvs);
-    let kvs = kvs.map_err(|_| Failure::Invalid("a txn answered fewer reads than it was asked".to_owned()))?;
+    let kvs = kvs.map_err(|_| {
+        Failure::Invalid("the transaction returned fewer results than it had reads".to_owned())
+    })?;
     Ok((revision, kvs))
 }
 

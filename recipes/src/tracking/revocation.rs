@@ -31,7 +31,9 @@ impl Pending {
     /// Makes the transaction delete the record and the barrier.
     pub fn remove(&self, step: &mut Step) {
         step.unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
-        self.keys().for_each(|key| step.delete(key));
+        for key in self.keys() {
+            step.delete(key);
+        }
     }
 
     fn keys(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -54,7 +56,9 @@ impl Pending {
             }
 
             step.unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
-            self.keys().for_each(|key| step.attach(key, lease));
+            for key in self.keys() {
+                step.attach(key, lease);
+            }
         } else {
             self.remove(&mut step);
         }
@@ -108,7 +112,9 @@ pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i
         let start = |pending: Pending| async move { pending.start_timer(primitives, ttl_s).await };
         stream::iter(untimed).map(Ok).try_for_each_concurrent(CONCURRENCY, start).await?;
     }
-    Err(Failure::contended(format!("the revocations of session {session:x} change too fast; retry")))
+    Err(Failure::contended(format!(
+        "too many concurrent changes to the revocations of session {session:x}; retry"
+    )))
 }
 
 /// Returns the seconds until the timers of these keys have expired; 0 without keys.
@@ -132,6 +138,6 @@ pub async fn session_wait_s<P: Primitives>(
 
 /// Returns a lease's remaining seconds, rounded up, or `None` if it has ended.
 pub(crate) async fn remaining_s<P: Primitives>(primitives: &P, lease: i64) -> Result<Option<i64>, Failure> {
-    let left = primitives.time_to_live(lease).await?;
-    Ok(left.map(|left| (left.remaining_s + 1).min(left.granted_s)))
+    let ttl = primitives.time_to_live(lease).await?;
+    Ok(ttl.map(|ttl| (ttl.remaining_s + 1).min(ttl.granted_s)))
 }

@@ -77,7 +77,7 @@ pub fn check_id(id: i64) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::IdInvalid, format!("acquisition id must be between 1 and {ID_MAX}, got {id}")))
 }
 
-/// Prevents a request with this id that is still on its way from starting an acquisition.
+/// Prevents a request with this id that is still in flight from starting an acquisition.
 pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id: i64) -> Result<(), Error> {
     let mut fresh = Fresh::Any;
     for _ in 0..ATTEMPTS_MAX {
@@ -92,7 +92,8 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
             Err(failure) => return Err(failure.into()),
         }
     }
-    Err(Failure::contended(format!("the slot of acquisition {id} changes too fast; retry")).into())
+    Err(Failure::contended(format!("too many concurrent changes to the slot of acquisition {id}; retry"))
+        .into())
 }
 
 fn key(root: &Root, session: i64, id: i64) -> Vec<u8> {
