@@ -44,24 +44,26 @@ async fn main() -> Outcome<()> {
     take_away(&client, &first).await?;
     let second = client.lock("account/1").acquire().await?;
     println!("the second worker holds the lock, token {}", second.token());
-    assert!(deposit(10, &second)?, "the present holder may write");
+    assert!(deposit(10, &second)?, "the current holder's write must succeed");
     second.kv().put("account/1", "10").await?;
     println!("the second worker has written");
 
     // The first worker continues, and writes without checking its lock.
-    match deposit(1_000, &first)? {
-        true => println!("PostgreSQL took the write of a stale holder"),
-        false => println!("PostgreSQL refused the first worker"),
+    if deposit(1_000, &first)? {
+        println!("PostgreSQL accepted the write of a stale holder");
+    } else {
+        println!("PostgreSQL refused the first worker");
     }
     match first.kv().put("account/1", "1000").await {
-        Err(Error::Stale(why)) => println!("Tenure refused the first worker: {why}"),
-        other => println!("Tenure answered a stale holder: {other:?}"),
+        Err(Error::Stale(reason)) => println!("Tenure refused the first worker: {reason}"),
+        other => println!("unexpected response to a stale holder: {other:?}"),
     }
 
     let balance = psql("SELECT balance FROM account WHERE id = 1")?;
     let found = client.kv().get("account/1").await?;
-    let kept = found.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned());
-    println!("balance in PostgreSQL: {balance}, in Tenure: {}", kept.unwrap_or_default());
+    let stored = found.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned());
+    println!("balance in PostgreSQL: {balance}, in Tenure: {}", stored.unwrap_or_default());
+
     second.release().await?;
     Ok(())
 }
@@ -88,10 +90,11 @@ fn psql(statements: &str) -> Outcome<String> {
 
 async fn take_away(client: &Client, lock: &Locked) -> Result<(), Error> {
     use tenure_client::proto::tenure::v1::BreakLockRequest;
+
     let request = BreakLockRequest {
         name: lock.name().to_owned(),
         token: lock.token(),
-        reason: "it does not answer".into(),
+        reason: "the holder is unresponsive".into(),
         ..BreakLockRequest::default()
     };
     client.operate().break_lock(request).await.map(|_| ())

@@ -30,8 +30,10 @@ async fn main() -> Result<(), Error> {
         match candidate.run(|term| serve_as_primary(&node, term)).await {
             // The node has handed over or was told to stop. It becomes a candidate again.
             Ok(()) => {}
-            Err(Error::Lost(why)) => println!("{node}: not primary any more: {why}"),
-            Err(Error::Unavailable(why) | Error::Unknown(why)) => println!("{node}: retrying: {why}"),
+            Err(Error::Lost(reason)) => println!("{node}: no longer primary: {reason}"),
+            Err(Error::Unavailable(reason) | Error::Unknown(reason)) => {
+                println!("{node}: retrying: {reason}")
+            }
             Err(error) => return Err(error),
         }
     }
@@ -41,10 +43,11 @@ async fn main() -> Result<(), Error> {
 /// process was suspended meanwhile and has not noticed the change.
 async fn serve_as_primary(node: &str, term: Term) {
     println!("{node}: primary, epoch {}, token {}", term.epoch(), term.token());
+
     let mut count = 0_u64;
     loop {
         tokio::select! {
-            why = term.lost() => return println!("{node}: stopping: {why}"),
+            reason = term.lost() => return println!("{node}: stopping: {reason}"),
             handover = term.handover() => {
                 return println!("{node}: handing over to {}", handover.to_candidate_id);
             }
@@ -52,8 +55,8 @@ async fn serve_as_primary(node: &str, term: Term) {
                 count += 1;
                 match term.kv().put("db/main/written", format!("{node} {count}")).await {
                     Ok(_) => {}
-                    Err(Error::Stale(why)) => return println!("{node}: {why}"),
-                    Err(error) => println!("{node}: not written this time: {error}"),
+                    Err(Error::Stale(reason)) => return println!("{node}: {reason}"),
+                    Err(error) => println!("{node}: write failed: {error}"),
                 }
             }
         }

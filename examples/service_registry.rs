@@ -26,11 +26,12 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 async fn main() -> Outcome {
     let endpoints = std::env::var("TENURE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:2379".into());
     let client = Client::connect(&endpoints)?;
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match &words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match &args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["serve", id] => serve(&client, id).await,
         ["consume"] => consume(&client).await,
-        _ => Err("say `serve ID` or `consume`".into()),
+        _ => Err("usage: service_registry serve ID | service_registry consume".into()),
     }
 }
 
@@ -38,10 +39,12 @@ async fn main() -> Outcome {
 async fn serve(client: &Client, id: &str) -> Outcome {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();
+
     let instance = client.registry().instance(SERVICE, id).endpoint("greet", "127.0.0.1", port);
     // The instance sends heartbeats by itself, and registers again if the registry has lost it.
     let registered = instance.ttl(Duration::from_secs(3)).register().await?;
     println!("{id}: serving");
+
     loop {
         tokio::select! {
             accepted = listener.accept() => {
@@ -51,17 +54,18 @@ async fn serve(client: &Client, id: &str) -> Outcome {
             _ = tokio::signal::ctrl_c() => break,
         }
     }
+
     registered.deregister().await?;
     println!("{id}: gone");
     Ok(())
 }
 
-/// Requests a greeting ten times a second, each from an instance that has little to do.
+/// Requests a greeting ten times a second, each from a lightly loaded instance.
 async fn consume(client: &Client) -> Outcome {
     let greeters = client.registry().resolve(SERVICE).await?;
     loop {
         match greeters.pick() {
-            None => println!("nobody serves"),
+            None => println!("no instance is available"),
             Some(picked) => {
                 let endpoint = &picked.registration().endpoints[0];
                 match greeting(&endpoint.host, endpoint.port).await {

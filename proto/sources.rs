@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 /// Folders under `proto/` whose files are compiled. `google/` is not among them: it is only imported.
 const FOLDERS: [&str; 3] = ["etcd", "internal", "tenure/v1"];
 
-/// Compiles every file of the folders below `root`, which is `proto/`, and tells cargo to come back when one
-/// changes.
+/// Compiles every file of the folders below `root`, which is `proto/`, and tells cargo to rerun
+/// when one changes.
 pub fn compile(root: &Path) -> Result<protox::Compiler, Box<dyn Error>> {
     let mut compiler = protox::Compiler::new([root])?;
     for folder in FOLDERS.map(|name| root.join(name)) {
         watch(&folder);
         compiler.open_files(proto_files(&folder)?)?;
     }
+
     watch(&root.join("google"));
     watch(&root.join("sources.rs"));
     Ok(compiler)

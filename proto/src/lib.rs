@@ -46,6 +46,7 @@ pub const GRPC_CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
+
 macro_rules! generated {
     ($package:literal) => {
         include!(concat!(env!("OUT_DIR"), "/", $package, ".rs"));

@@ -15,17 +15,18 @@ use tenure_client::proto::tenure::v1::{Drain, TransferRequest};
 use tenure_harness::Server;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_is_followed_when_it_dies_and_when_it_hands_over() {
+async fn primary_is_replaced_after_crash_and_handover() {
     let server = Server::start();
     let client = Client::connect(&server.endpoint()).unwrap();
     let mut observer = client.election("db/main").observe();
     let mut nodes: Vec<Example> = ["n1", "n2", "n3"]
         .map(|node| Example::start(env!("CARGO_BIN_EXE_primary_election"), &[node], &server))
         .into();
+
     let first = next_leader(&mut observer).await;
-    let dead = nodes.iter().position(|node| node.words[0] == first).unwrap();
-    nodes[dead].wait_for("primary, epoch 1");
-    nodes.remove(dead).kill();
+    let primary = nodes.iter().position(|node| node.words[0] == first).unwrap();
+    nodes[primary].wait_for("primary, epoch 1");
+    nodes.remove(primary).kill();
 
     let second = next_leader(&mut observer).await;
     let third = ["n1", "n2", "n3"].into_iter().find(|node| *node != first && *node != second).unwrap();
@@ -43,6 +44,7 @@ async fn the_primary_is_followed_when_it_dies_and_when_it_hands_over() {
             other => panic!("{other:?}"),
         }
     }
+
     // The old term ends and the new one starts without a vacancy in between.
     let ElectionNews::Ended(ended) = observer.next().await.unwrap() else {
         panic!("the old term did not end first")
@@ -52,6 +54,7 @@ async fn the_primary_is_followed_when_it_dies_and_when_it_hands_over() {
     };
     assert_eq!((ended.epoch, started.epoch), (2, 3));
     assert_eq!(started.leader.unwrap().id, third);
+
     let node = nodes.iter_mut().find(|node| node.words[0] == second).unwrap();
     node.wait_for(&format!("handing over to {third}"));
     node.wait_for("standing by");
@@ -68,32 +71,36 @@ async fn next_leader(observer: &mut tenure_client::Observer) -> String {
 /// Needs PostgreSQL; `.ci/run` runs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs pg_virtualenv of Debian's postgresql-common"]
-async fn a_stale_holder_is_refused_by_postgresql_and_by_tenure() {
+async fn stale_holder_is_fenced_by_postgresql_and_tenure() {
     let server = Server::start();
     let output = Command::new("pg_virtualenv")
         .arg(env!("CARGO_BIN_EXE_fenced_lock"))
         .env("TENURE_ENDPOINTS", server.endpoint())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
     for line in [
         "PostgreSQL refused the first worker",
         "Tenure refused the first worker",
         "balance in PostgreSQL: 10, in Tenure: 10",
     ] {
-        assert!(said.contains(line), "{line} is not in:\n{said}");
+        assert!(stdout.contains(line), "{line} is not in:\n{stdout}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_consumer_finds_those_that_serve_and_leaves_those_that_do_not() {
+async fn consumer_skips_drained_and_crashed_instances() {
     let server = Server::start();
-    let program = env!("CARGO_BIN_EXE_service_registry");
+    let binary = env!("CARGO_BIN_EXE_service_registry");
     let mut greeters: Vec<Example> =
-        ["a", "b", "c"].map(|id| Example::start(program, &["serve", id], &server)).into();
-    greeters.iter_mut().for_each(|greeter| greeter.wait_for("serving"));
-    let mut consumer = Example::start(program, &["consume"], &server);
+        ["a", "b", "c"].map(|id| Example::start(binary, &["serve", id], &server)).into();
+    for greeter in &mut greeters {
+        greeter.wait_for("serving");
+    }
+
+    let mut consumer = Example::start(binary, &["consume"], &server);
     for id in ["a", "b", "c"] {
         consumer.wait_for(&format!("hello from {id}"));
     }
@@ -105,7 +112,7 @@ async fn the_consumer_finds_those_that_serve_and_leaves_those_that_do_not() {
         .await
         .unwrap();
     consumer.wait_for_silence_of("hello from a");
-    assert!(!consumer.said.iter().any(|line| line.contains("failed")), "a drain is no error for anybody");
+    assert!(!consumer.said.iter().any(|line| line.contains("failed")), "a drain must not fail any request");
 
     greeters.remove(1).kill();
     consumer.wait_for_silence_of("b");

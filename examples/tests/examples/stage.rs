@@ -25,19 +25,23 @@ pub struct Example {
 }
 
 impl Example {
-    pub fn start(program: &str, words: &[&str], server: &Server) -> Example {
-        let mut command = Command::new(program);
+    pub fn start(binary: &str, args: &[&str], server: &Server) -> Example {
+        let mut command = Command::new(binary);
         command
-            .args(words)
+            .args(args)
             .env("TENURE_ENDPOINTS", server.endpoint())
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let (tell, lines) = sync_channel(LINES_MAX);
+
+        let (sender, lines) = sync_channel(LINES_MAX);
         let stdout = BufReader::new(child.stdout.take().unwrap());
-        std::thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| tell.send(line)));
-        let words = words.iter().map(|word| (*word).to_owned()).collect();
-        Example { child, lines, words, said: Vec::new() }
+        std::thread::spawn(move || {
+            stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+
+        let args = args.iter().map(|arg| (*arg).to_owned()).collect();
+        Example { child, lines, words: args, said: Vec::new() }
     }
 
     /// Reads lines until one contains `text`.
@@ -49,16 +53,17 @@ impl Example {
     /// Reads lines until [`SILENCE`] consecutive ones do not contain `text`.
     pub fn wait_for_silence_of(&mut self, text: &str) {
         let deadline = Instant::now() + BOUND;
-        let mut silent = 0;
-        while silent < SILENCE {
-            silent = if self.next(deadline, text).contains(text) { 0 } else { silent + 1 };
+        let mut lines_without_text = 0;
+        while lines_without_text < SILENCE {
+            lines_without_text =
+                if self.next(deadline, text).contains(text) { 0 } else { lines_without_text + 1 };
         }
     }
 
     fn next(&mut self, deadline: Instant, text: &str) -> String {
         let line = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-        let line =
-            line.unwrap_or_else(|why| panic!("{:?}, {text} ({why}):\n{}", self.words, self.said.join("\n")));
+        let line = line
+            .unwrap_or_else(|error| panic!("{:?}, {text} ({error}):\n{}", self.words, self.said.join("\n")));
         self.said.push(line.clone());
         line
     }

@@ -28,10 +28,10 @@ impl<S> CoalescedWrites<S> {
 }
 
 impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
-    /// Writes what is held back.
-    fn poll_drain(&mut self, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Writes the buffered bytes.
+    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.waiting.is_empty() {
-            let written = ready!(Pin::new(&mut self.connection).poll_write(task, &self.waiting))?;
+            let written = ready!(Pin::new(&mut self.connection).poll_write(context, &self.waiting))?;
             self.take(written)?;
         }
         Poll::Ready(Ok(()))
@@ -47,21 +47,24 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
-    fn poll_write(self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         if this.waiting.is_empty() && bytes.len() >= WAITING_MAX {
-            return Pin::new(&mut this.connection).poll_write(task, bytes);
+            return Pin::new(&mut this.connection).poll_write(context, bytes);
         }
+
+        // If the bytes do not fit into the buffer, write both with one call.
         while this.waiting.len() + bytes.len() > WAITING_MAX && !this.waiting.is_empty() {
-            let both = [IoSlice::new(&this.waiting), IoSlice::new(bytes)];
-            let written = ready!(Pin::new(&mut this.connection).poll_write_vectored(task, &both))?;
+            let slices = [IoSlice::new(&this.waiting), IoSlice::new(bytes)];
+            let written = ready!(Pin::new(&mut this.connection).poll_write_vectored(context, &slices))?;
             if written > this.waiting.len() {
-                let taken = written - this.waiting.len();
+                let accepted = written - this.waiting.len();
                 this.waiting.clear();
-                return Poll::Ready(Ok(taken));
+                return Poll::Ready(Ok(accepted));
             }
             this.take(written)?;
         }
+
         this.waiting.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
@@ -71,26 +74,26 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
         false
     }
 
-    fn poll_flush(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(this.poll_drain(task))?;
-        Pin::new(&mut this.connection).poll_flush(task)
+        ready!(this.poll_drain(context))?;
+        Pin::new(&mut this.connection).poll_flush(context)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(this.poll_drain(task))?;
-        Pin::new(&mut this.connection).poll_shutdown(task)
+        ready!(this.poll_drain(context))?;
+        Pin::new(&mut this.connection).poll_shutdown(context)
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for CoalescedWrites<S> {
     fn poll_read(
         self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().connection).poll_read(task, buffer)
+        Pin::new(&mut self.get_mut().connection).poll_read(context, buffer)
     }
 }
 
@@ -116,8 +119,12 @@ mod tests {
     }
 
     impl AsyncWrite for Narrow {
-        fn poll_write(self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-            self.poll_write_vectored(task, &[IoSlice::new(bytes)])
+        fn poll_write(
+            self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.poll_write_vectored(context, &[IoSlice::new(bytes)])
         }
 
         fn poll_write_vectored(
@@ -127,10 +134,11 @@ mod tests {
         ) -> Poll<io::Result<usize>> {
             let this = self.get_mut();
             let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
-            let taken = bytes.len().min(this.bytes_max);
-            this.seen.extend_from_slice(&bytes[..taken]);
+
+            let accepted = bytes.len().min(this.bytes_max);
+            this.seen.extend_from_slice(&bytes[..accepted]);
             this.calls += 1;
-            Poll::Ready(Ok(taken))
+            Poll::Ready(Ok(accepted))
         }
 
         fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -147,36 +155,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_before_a_flush_goes_out_in_one_call() -> io::Result<()> {
-        let mut gathered = gathered(usize::MAX);
-        gathered.write_all(&[1; 1_033]).await?;
-        gathered.write_all(&[2; 2_000]).await?;
-        assert_eq!(gathered.connection.calls, 0);
-        gathered.flush().await?;
-        assert_eq!((gathered.connection.calls, gathered.connection.seen.len()), (1, 3_033));
+    async fn writes_before_flush_share_one_call() -> io::Result<()> {
+        let mut writer = gathered(usize::MAX);
 
-        gathered.write_all(&[3; 1_033]).await?;
-        gathered.write_all(&[4; 15_000]).await?;
-        gathered.flush().await?;
-        assert_eq!((gathered.connection.calls, gathered.connection.seen.len()), (2, 3_033 + 16_033));
+        writer.write_all(&[1; 1_033]).await?;
+        writer.write_all(&[2; 2_000]).await?;
+        assert_eq!(writer.connection.calls, 0);
+        writer.flush().await?;
+        assert_eq!((writer.connection.calls, writer.connection.seen.len()), (1, 3_033));
+
+        writer.write_all(&[3; 1_033]).await?;
+        writer.write_all(&[4; 15_000]).await?;
+        writer.flush().await?;
+        assert_eq!((writer.connection.calls, writer.connection.seen.len()), (2, 3_033 + 16_033));
         Ok(())
     }
 
     #[tokio::test]
-    async fn nothing_is_lost_or_turned_round_however_little_a_call_takes() -> io::Result<()> {
+    async fn partial_writes_preserve_content_and_order() -> io::Result<()> {
         for bytes_max in [1, 7, 1_000, 4_096, 5_000, usize::MAX] {
-            let mut gathered = gathered(bytes_max);
-            let mut told = Vec::new();
+            let mut writer = gathered(bytes_max);
+            let mut expected = Vec::new();
+
             for length in [1, 4_095, 4_096, 0, 5, 9_000, 4_090, 20, 1_033, 3_063, 3_064, 3_065] {
-                let bytes: Vec<u8> = (0..length).map(|at| ((told.len() + at) % 251) as u8).collect();
-                gathered.write_all(&bytes).await?;
-                told.extend_from_slice(&bytes);
+                let bytes: Vec<u8> =
+                    (0..length).map(|offset| ((expected.len() + offset) % 251) as u8).collect();
+                writer.write_all(&bytes).await?;
+                expected.extend_from_slice(&bytes);
                 if length % 2 == 0 {
-                    gathered.flush().await?;
+                    writer.flush().await?;
                 }
             }
-            gathered.shutdown().await?;
-            assert!(gathered.connection.seen == told, "with {bytes_max} bytes a call");
+
+            writer.shutdown().await?;
+            assert!(writer.connection.seen == expected, "with {bytes_max} bytes a call");
         }
         Ok(())
     }

@@ -17,8 +17,7 @@ const SENT_TOGETHER_BYTES: usize = 32 << 10;
 const SCRATCH_BYTES: usize = 4 << 10;
 
 thread_local! {
-    /// Room for a small message. A buffer that can grow checks its room again for each byte of a
-    /// number.
+    /// Buffer for a small message. A growable one checks its capacity for each byte of a varint.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES]);
 }
 
@@ -58,7 +57,7 @@ impl<T: Message> codec::Encoder for Encoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let is_sent = SCRATCH.with_borrow_mut(|scratch| {
+        let is_encoded = SCRATCH.with_borrow_mut(|scratch| {
             let mut rest = &mut scratch[..];
             // Fails before it writes anything if the message is larger.
             let is_small = message.encode(&mut rest).is_ok();
@@ -66,8 +65,9 @@ impl<T: Message> codec::Encoder for Encoder<T> {
             buffer.put_slice(&scratch[..length]);
             is_small
         });
-        if !is_sent {
-            message.encode(buffer).expect("the buffer grows");
+
+        if !is_encoded {
+            message.encode(buffer).expect("a growable buffer cannot be full");
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! Describes an API as a set of facts, one line each, in the format of the tables in `tests/peer/`.
-//! This module lists what our descriptors contain and does not judge it.
+//! This module lists what our descriptors contain and does not check it.
 
 use std::collections::BTreeSet;
 
@@ -26,9 +26,9 @@ pub fn table(text: &str) -> Facts {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Returns the facts of `wanted` that are missing from `held`.
-pub fn missing<'a>(held: &Facts, wanted: &'a Facts) -> Vec<&'a str> {
-    wanted.iter().filter(|fact| !held.contains(*fact)).map(String::as_str).collect()
+/// Returns the facts of `expected` that are missing from `actual`.
+pub fn missing<'a>(actual: &Facts, expected: &'a Facts) -> Vec<&'a str> {
+    expected.iter().filter(|fact| !actual.contains(*fact)).map(String::as_str).collect()
 }
 
 /// Returns the facts of our own descriptors.
@@ -39,13 +39,14 @@ pub fn ours(pool: &DescriptorPool) -> Facts {
         for message in &proto.message_type {
             message_facts(file.package_name(), message, &mut facts);
         }
-        for an_enum in &proto.enum_type {
-            enum_facts(file.package_name(), an_enum, &mut facts);
+        for enum_type in &proto.enum_type {
+            enum_facts(file.package_name(), enum_type, &mut facts);
         }
         for service in file.services() {
             facts.insert(format!("service {}", service.full_name()));
         }
     }
+
     facts.extend(methods(pool).iter().map(rpc_fact));
     facts.extend(
         http_rules(pool)
@@ -69,6 +70,7 @@ pub fn http_rules(pool: &DescriptorPool) -> Vec<HttpRule> {
         if !options.has_extension(&extension) {
             continue;
         }
+
         let main = options.get_extension(&extension).as_message().unwrap().clone();
         let additional = main.get_field_by_name("additional_bindings").unwrap().into_owned();
         let additional = additional.as_list().unwrap().iter().map(|rule| rule.as_message().unwrap().clone());
@@ -96,14 +98,15 @@ fn methods(pool: &DescriptorPool) -> Vec<MethodDescriptor> {
 fn message_facts(scope: &str, message: &DescriptorProto, facts: &mut Facts) {
     let name = format!("{scope}.{}", message.name());
     facts.insert(format!("message {name}"));
+
     for field in &message.field {
         facts.insert(field_fact(&name, message, field));
     }
-    for inner in &message.nested_type {
-        message_facts(&name, inner, facts);
+    for nested in &message.nested_type {
+        message_facts(&name, nested, facts);
     }
-    for an_enum in &message.enum_type {
-        enum_facts(&name, an_enum, facts);
+    for enum_type in &message.enum_type {
+        enum_facts(&name, enum_type, facts);
     }
 }
 
@@ -113,7 +116,9 @@ fn field_fact(message_name: &str, message: &DescriptorProto, field: &FieldDescri
         Label::Required => "required",
         Label::Repeated => "repeated",
     };
-    let oneof = field.oneof_index.map(|at| format!(" oneof={}", message.oneof_decl[at as usize].name()));
+
+    let oneof =
+        field.oneof_index.map(|index| format!(" oneof={}", message.oneof_decl[index as usize].name()));
     format!(
         "field {message_name}.{} {} {label} {}{}",
         field.name(),
@@ -130,10 +135,10 @@ fn type_name(field: &FieldDescriptorProto) -> String {
     }
 }
 
-fn enum_facts(scope: &str, an_enum: &EnumDescriptorProto, facts: &mut Facts) {
-    let name = format!("{scope}.{}", an_enum.name());
+fn enum_facts(scope: &str, enum_type: &EnumDescriptorProto, facts: &mut Facts) {
+    let name = format!("{scope}.{}", enum_type.name());
     facts.insert(format!("enum {name}"));
-    for value in &an_enum.value {
+    for value in &enum_type.value {
         facts.insert(format!("value {name}.{} {}", value.name(), value.number()));
     }
 }

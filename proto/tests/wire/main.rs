@@ -77,9 +77,10 @@ fn newest() -> Facts {
 }
 
 #[test]
-fn ours_is_the_newest_api_no_less_and_no_more() {
+fn descriptors_match_newest_etcd_api() {
     let ours = facts::ours(&pool());
     let newest = newest();
+
     assert_eq!(
         facts::missing(&ours, &newest),
         Vec::<&str>::new(),
@@ -89,21 +90,21 @@ fn ours_is_the_newest_api_no_less_and_no_more() {
 }
 
 #[test]
-fn an_older_client_finds_everything_it_knows() {
+fn descriptors_cover_older_clients() {
     let ours = facts::ours(&pool());
     for (client, table) in OLDER {
         let theirs = facts::table(table);
-        let excused: Vec<&str> =
-            DELIBERATE.iter().filter(|(whose, ..)| *whose == client).map(|(_, fact, _)| *fact).collect();
-        assert_eq!(facts::missing(&ours, &theirs), excused, "{client} has these, and we do not");
+        let allowed: Vec<&str> =
+            DELIBERATE.iter().filter(|(name, ..)| *name == client).map(|(_, fact, _)| *fact).collect();
+        assert_eq!(facts::missing(&ours, &theirs), allowed, "{client} has these, and we do not");
     }
 }
 
 /// Puts one mistake of each kind into a peer's table. It must be found in both directions: the
 /// peer's fact is missing from ours, and ours is unknown to the peer.
 #[test]
-fn a_single_slip_is_seen() {
-    let slips = [
+fn comparison_detects_each_kind_of_mismatch() {
+    let mutations = [
         ("message mvccpb.Event", "message mvccpb.Evnt"),
         ("field mvccpb.KeyValue.version 4 optional int64", "field mvccpb.KeyValue.revision 4 optional int64"),
         ("field mvccpb.KeyValue.lease 6 optional int64", "field mvccpb.KeyValue.lease 7 optional int64"),
@@ -126,10 +127,11 @@ fn a_single_slip_is_seen() {
             "http etcdserverpb.Maintenance.MoveLeader post /v3/maintenance/move-leader body=*",
         ),
     ];
+
     let ours = facts::ours(&pool());
-    for (right, wrong) in slips {
+    for (right, wrong) in mutations {
         let mut mutated = newest();
-        assert!(mutated.remove(right), "the table does not hold {right:?}: the slip would prove nothing");
+        assert!(mutated.remove(right), "the table must contain {right:?} for the mutation to apply");
         assert_eq!(facts::missing(&mutated, &ours), [right]);
         mutated.insert(wrong.to_owned());
         assert_eq!(facts::missing(&ours, &mutated), [wrong]);
@@ -137,19 +139,20 @@ fn a_single_slip_is_seen() {
 }
 
 #[test]
-fn every_path_leads_to_one_rpc() {
+fn every_http_path_maps_to_one_rpc() {
     let rules = facts::http_rules(&pool());
     let served: Vec<&str> = rules.iter().map(|rule| rule.path.as_str()).collect();
-    let wanted: BTreeSet<String> = PATHS.split_whitespace().map(|path| format!("/v3/{path}")).collect();
-    assert_eq!(served.len(), wanted.len(), "a path is served twice, or one is not in the list: {served:?}");
-    assert_eq!(served.into_iter().map(str::to_owned).collect::<BTreeSet<_>>(), wanted);
+    let expected: BTreeSet<String> = PATHS.split_whitespace().map(|path| format!("/v3/{path}")).collect();
+
+    assert_eq!(served.len(), expected.len(), "a path is served twice, or one is not in the list: {served:?}");
+    assert_eq!(served.into_iter().map(str::to_owned).collect::<BTreeSet<_>>(), expected);
     for rule in rules {
         assert_eq!((rule.verb.as_str(), rule.body.as_str()), ("post", "*"), "{}", rule.path);
     }
 }
 
 #[test]
-fn every_rpc_has_a_path_or_is_known_to_have_none() {
+fn only_listed_rpcs_lack_http_paths() {
     let pool = pool();
     let with_path: BTreeSet<String> = facts::http_rules(&pool).into_iter().map(|rule| rule.rpc).collect();
     let without: Vec<String> =
@@ -159,22 +162,22 @@ fn every_rpc_has_a_path_or_is_known_to_have_none() {
 
 /// Fields such as `peerURLs` have other names in Rust. This must not change their encoding.
 #[test]
-fn fields_renamed_for_rust_are_the_same_on_the_wire() {
+fn renamed_fields_keep_wire_encoding() {
     let pool = pool();
     let urls = |url: &str| Value::List(vec![Value::String(url.to_owned())]);
 
     let mut member = DynamicMessage::new(pool.get_message_by_name("etcdserverpb.Member").unwrap());
     member.set_field_by_name("peerURLs", urls("http://peer"));
     member.set_field_by_name("clientURLs", urls("http://client"));
-    let read = Member::decode(member.encode_to_vec().as_slice()).unwrap();
+    let decoded = Member::decode(member.encode_to_vec().as_slice()).unwrap();
     assert_eq!(
-        (read.peer_urls, read.client_urls),
+        (decoded.peer_urls, decoded.client_urls),
         (vec!["http://peer".into()], vec!["http://client".into()])
     );
 
-    let written =
+    let encoded =
         MemberAddRequest { peer_urls: vec!["http://peer".into()], ..Default::default() }.encode_to_vec();
     let request = pool.get_message_by_name("etcdserverpb.MemberAddRequest").unwrap();
-    let read = DynamicMessage::decode(request, written.as_slice()).unwrap();
-    assert_eq!(read.get_field_by_name("peerURLs").unwrap().into_owned(), urls("http://peer"));
+    let decoded = DynamicMessage::decode(request, encoded.as_slice()).unwrap();
+    assert_eq!(decoded.get_field_by_name("peerURLs").unwrap().into_owned(), urls("http://peer"));
 }
