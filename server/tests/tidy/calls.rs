@@ -1,4 +1,4 @@
-//! Calls that only some files may make. Each row has the words, the files that may use them, and
+//! Calls that only some files may make. Each row has the patterns, the files that may use them, and
 //! the alternative for all others.
 
 pub struct Call {
@@ -26,7 +26,7 @@ pub const CALLS: &[Call] = &[
             "clients/cli/",
             "bench/",
         ],
-        instead: "time comes from a `Clock` that is handed in",
+        instead: "read the time from an injected `Clock`",
     },
     Call {
         words: &["std::fs", "tokio::fs", "File::open", "File::create", "OpenOptions"],
@@ -50,7 +50,7 @@ pub const CALLS: &[Call] = &[
             "bench/",
             "proto/",
         ],
-        instead: "files are the disk crate's, behind its `Disk`",
+        instead: "access files through the disk crate's `Disk`",
     },
     Call {
         words: &["thread::spawn", "thread::Builder", "thread::sleep"],
@@ -64,32 +64,28 @@ pub const CALLS: &[Call] = &[
             "server/src/transport/threads.rs",
             "bench/",
         ],
-        instead: "the server's work is tasks, listed at the head of node.rs",
+        instead: "spawn a task, and list it at the top of node.rs",
     },
     Call {
         words: &["block_in_place", "block_on"],
         allowed: &[
             "server/src/serve.rs",
             "server/src/transport/threads.rs",
-            // The consensus library requires this function and never calls it.
+            // openraft requires this function and never calls it.
             "server/src/raft/runtime.rs",
             "server/sim/",
             "clients/cli/src/main.rs",
             "bench/",
         ],
-        instead: "one thread serves everybody: use `simulation::blocking`, or a thread of the room below",
+        instead: "do not block a runtime thread; use `simulation::blocking` or a thread of a lower layer",
     },
-    Call { words: &["unsafe_code"], allowed: &["server/sim/src/time.rs"], instead: "safe code" },
-    Call {
-        words: &["unbounded_channel", "mpsc::channel()"],
-        allowed: &[],
-        instead: "every queue has a bound",
-    },
+    Call { words: &["unsafe_code"], allowed: &["server/sim/src/time.rs"], instead: "use safe code" },
+    Call { words: &["unbounded_channel", "mpsc::channel()"], allowed: &[], instead: "use a bounded channel" },
     Call {
         // The build scripts in proto/ communicate with Cargo through standard output.
         words: &["println!", "eprintln!", "print!", "eprint!", "dbg!"],
         allowed: &["server/sim/src/main.rs", "bench/", "proto/", "examples/"],
-        instead: "say it in the log, or return it; main.rs writes to standard output itself",
+        instead: "log the text or return it; only main.rs writes to standard output",
     },
     Call {
         words: &["env::var", "env::args"],
@@ -101,6 +97,6 @@ pub const CALLS: &[Call] = &[
             "bench/",
             "proto/",
         ],
-        instead: "arguments and environment are handed to `config::read`",
+        instead: "pass arguments and environment to `config::read`",
     },
 ];

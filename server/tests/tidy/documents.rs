@@ -21,8 +21,8 @@ pub fn links(text: &str) -> Vec<(usize, String)> {
         fenced ^= line.starts_with("```");
         if !fenced {
             let targets = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-            let own = targets.filter(|target| !target.contains("://"));
-            links.extend(own.map(|target| (number, target.to_owned())));
+            let local = targets.filter(|target| !target.contains("://"));
+            links.extend(local.map(|target| (number, target.to_owned())));
         }
     }
     links
@@ -53,18 +53,19 @@ pub fn resolved(folder: &str, link: &str) -> String {
 
 /// Returns the words in backquotes that look like paths of this repository, each with its line.
 pub fn paths_named(text: &str) -> Vec<(usize, &str)> {
-    let looks_like_one = |word: &&str| {
+    let is_path = |word: &&str| {
         let plain = word.chars().all(|character| is_word(character) || "/.-".contains(character));
         let ending = [".rs", ".md", ".toml", ".proto", ".txt"].iter().any(|ending| word.ends_with(ending));
         plain && !word.starts_with(['/', '-', '.']) && (ending || word.ends_with('/'))
     };
+
     let mut paths = Vec::new();
     let mut fenced = false;
     for (number, line) in numbered(text) {
         fenced ^= line.starts_with("```");
         if !fenced {
             let quoted = line.split('`').skip(1).step_by(2);
-            paths.extend(quoted.filter(looks_like_one).map(|path| (number, path)));
+            paths.extend(quoted.filter(is_path).map(|path| (number, path)));
         }
     }
     paths
@@ -98,34 +99,36 @@ pub fn rows_of_failures(text: &str) -> Vec<(usize, String, &str)> {
         let (name, _) = line.strip_prefix("| ")?.split_once('|')?;
         let name = name.trim_end();
         let digits = name.strip_prefix(['S', 'L', 'E', 'R'])?;
-        let is_one = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        is_one.then(|| (number, name.to_owned()))
+        let is_row_id = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        is_row_id.then(|| (number, name.to_owned()))
     };
+
     let rows = numbered(text).filter_map(|(number, line)| Some((row((number, line))?, line)));
     rows.map(|((number, name), line)| (number, name, line)).collect()
 }
 
 /// Returns words in backquotes that are long enough to be names of tests or invariants.
 pub fn long_names(text: &str) -> Vec<&str> {
-    let is_one = |word: &&str| {
+    let is_long_name = |word: &&str| {
         word.matches('_').count() >= 2
             && word.chars().all(|character| is_word(character) && !character.is_uppercase())
     };
-    text.split('`').skip(1).step_by(2).filter(is_one).collect()
+    text.split('`').skip(1).step_by(2).filter(is_long_name).collect()
 }
 
 /// Returns the arguments of every `tenured` command that a document shows, with their lines.
 pub fn server_commands(text: &str) -> Vec<(usize, Vec<String>)> {
     let lines: Vec<&str> = text.lines().collect();
     let mut commands = Vec::new();
-    for (at, line) in lines.iter().enumerate() {
+    for (index, line) in lines.iter().enumerate() {
         let Some(first) = line.strip_prefix("$ tenured") else { continue };
+
         let mut command = first.to_owned();
-        for next in &lines[at + 1..] {
-            let Some(begun) = command.strip_suffix('\\') else { break };
-            command = format!("{begun}{next}");
+        for next in &lines[index + 1..] {
+            let Some(prefix) = command.strip_suffix('\\') else { break };
+            command = format!("{prefix}{next}");
         }
-        commands.push((at + 1, shell_words::split(&command).unwrap_or_default()));
+        commands.push((index + 1, shell_words::split(&command).unwrap_or_default()));
     }
     commands
 }

@@ -5,23 +5,26 @@ use super::workspace::numbered;
 /// Returns the first line of each comment block with its line number.
 pub fn openings(text: &str) -> Vec<(usize, &str)> {
     let mark = |line: &str| ["///", "//!", "//"].into_iter().find(|mark| line.trim_start().starts_with(mark));
-    let mut before = None;
+
+    let mut previous = None;
     let mut found = Vec::new();
     for (number, line) in numbered(text) {
-        let own = mark(line);
-        if let Some(mark) = own.filter(|_| own != before) {
+        let current = mark(line);
+        if let Some(mark) = current.filter(|_| current != previous) {
             found.push((number, line.trim_start()[mark.len()..].trim_start()));
         }
-        before = own;
+        previous = current;
     }
     found
 }
 
 /// Returns the first line of each doc comment that belongs to a function.
 pub fn function_openings(text: &str) -> Vec<&str> {
-    let qualifies = |word: &str| word.starts_with("pub") || ["", "const", "async", "unsafe"].contains(&word);
+    let is_qualifier =
+        |word: &str| word.starts_with("pub") || ["", "const", "async", "unsafe"].contains(&word);
     let is_function =
-        |line: &str| line.split_once("fn ").is_some_and(|(before, _)| before.split(' ').all(qualifies));
+        |line: &str| line.split_once("fn ").is_some_and(|(before, _)| before.split(' ').all(is_qualifier));
+
     let mut found = Vec::new();
     let mut opening = None;
     for line in text.lines().map(str::trim_start) {
@@ -39,51 +42,55 @@ pub fn function_openings(text: &str) -> Vec<&str> {
 pub fn code(text: &str) -> String {
     let characters: Vec<char> = text.chars().collect();
     let mut blanked = String::with_capacity(text.len());
-    let mut at = 0;
-    while at < characters.len() {
-        let end = token_end(&characters, at);
-        let blank = end > at + 1;
-        for &character in &characters[at..end] {
+    let mut position = 0;
+    while position < characters.len() {
+        let end = token_end(&characters, position);
+        let blank = end > position + 1;
+        for &character in &characters[position..end] {
             blanked.push(if blank && character != '\n' { ' ' } else { character });
         }
-        at = end;
+        position = end;
     }
+
     let tests = blanked.find("#[cfg(test)]\nmod tests {").unwrap_or(blanked.len());
     blanked.truncate(tests);
     blanked
 }
 
-/// Returns the end of the comment, string or character that starts at `at`, or `at + 1` if none
-/// does.
-fn token_end(characters: &[char], at: usize) -> usize {
-    let here = |offset: usize| characters.get(at + offset).copied().unwrap_or(' ');
+/// Returns the end of the comment, string or character that starts at `position`, or `position + 1`
+/// if none does.
+fn token_end(characters: &[char], position: usize) -> usize {
+    let peek = |offset: usize| characters.get(position + offset).copied().unwrap_or(' ');
     let find = |from: usize, is_end: &dyn Fn(usize) -> bool| {
         (from..characters.len()).find(|index| is_end(*index)).unwrap_or(characters.len())
     };
-    let within_word = at > 0 && is_word(characters[at - 1]) && characters[at - 1] != 'b';
-    let end = match here(0) {
-        '/' if here(1) == '/' => find(at, &|i| characters[i] == '\n'),
-        '/' if here(1) == '*' => find(at + 3, &|i| characters[i - 1] == '*' && characters[i] == '/') + 1,
-        '"' => text_end(characters, at + 1),
-        'r' if !within_word && (here(1) == '"' || here(1) == '#' && matches!(here(2), '"' | '#')) => {
-            let hashes = (1..).take_while(|offset| here(*offset) == '#').count();
+    let within_word = position > 0 && is_word(characters[position - 1]) && characters[position - 1] != 'b';
+
+    let end = match peek(0) {
+        '/' if peek(1) == '/' => find(position, &|i| characters[i] == '\n'),
+        '/' if peek(1) == '*' => {
+            find(position + 3, &|i| characters[i - 1] == '*' && characters[i] == '/') + 1
+        }
+        '"' => text_end(characters, position + 1),
+        'r' if !within_word && (peek(1) == '"' || peek(1) == '#' && matches!(peek(2), '"' | '#')) => {
+            let hashes = (1..).take_while(|offset| peek(*offset) == '#').count();
             let closes = |i: usize| {
                 characters[i] == '"' && (1..=hashes).all(|hash| characters.get(i + hash) == Some(&'#'))
             };
-            find(at + hashes + 2, &closes) + hashes + 1
+            find(position + hashes + 2, &closes) + hashes + 1
         }
-        '\'' if here(1) == '\\' => find(at + 3, &|i| characters[i] == '\'') + 1,
-        '\'' if here(2) == '\'' => at + 3,
-        _ => at + 1,
+        '\'' if peek(1) == '\\' => find(position + 3, &|i| characters[i] == '\'') + 1,
+        '\'' if peek(2) == '\'' => position + 3,
+        _ => position + 1,
     };
     end.min(characters.len())
 }
 
-fn text_end(characters: &[char], mut at: usize) -> usize {
-    while at < characters.len() && characters[at] != '"' {
-        at += if characters[at] == '\\' { 2 } else { 1 };
+fn text_end(characters: &[char], mut position: usize) -> usize {
+    while position < characters.len() && characters[position] != '"' {
+        position += if characters[position] == '\\' { 2 } else { 1 };
     }
-    at + 1
+    position + 1
 }
 
 pub fn is_word(character: char) -> bool {
@@ -96,28 +103,30 @@ fn word_at_start(text: &str) -> &str {
 
 /// Returns the lines that contain `word` as a whole word.
 pub fn lines_with_word(text: &str, word: &str) -> Vec<usize> {
-    let alone = |line: &str| {
-        line.match_indices(word).any(|(at, _)| {
-            let before = line[..at].chars().next_back();
-            let after = line[at + word.len()..].chars().next();
+    let has_whole_word = |line: &str| {
+        line.match_indices(word).any(|(position, _)| {
+            let before = line[..position].chars().next_back();
+            let after = line[position + word.len()..].chars().next();
             !(before.is_some_and(is_word) || word.ends_with(is_word) && after.is_some_and(is_word))
         })
     };
-    numbered(text).filter(|(_, line)| alone(line)).map(|(number, _)| number).collect()
+
+    numbered(text).filter(|(_, line)| has_whole_word(line)).map(|(number, _)| number).collect()
 }
 
 /// Returns the modules named directly after `crate::` (after `tenured::` in main.rs), including
 /// those in braces, each with its line.
 pub fn modules_named(code: &str) -> Vec<(usize, &str)> {
-    let mut named = Vec::new();
+    let mut modules = Vec::new();
     for prefix in ["crate::", "tenured::"] {
-        for (at, _) in code.match_indices(prefix) {
-            let line = code[..at].matches('\n').count() + 1;
-            let rest = &code[at + prefix.len()..];
+        for (position, _) in code.match_indices(prefix) {
+            let line = code[..position].matches('\n').count() + 1;
+            let rest = &code[position + prefix.len()..];
             let Some(list) = rest.strip_prefix('{') else {
-                named.push((line, word_at_start(rest)));
+                modules.push((line, word_at_start(rest)));
                 continue;
             };
+
             let mut depth = 0;
             let mut start = 0;
             for (offset, character) in list.char_indices() {
@@ -125,7 +134,7 @@ pub fn modules_named(code: &str) -> Vec<(usize, &str)> {
                     '{' => depth += 1,
                     '}' if depth > 0 => depth -= 1,
                     ',' | '}' if depth == 0 => {
-                        named.push((line, word_at_start(list[start..offset].trim_start())));
+                        modules.push((line, word_at_start(list[start..offset].trim_start())));
                         start = offset + 1;
                     }
                     _ => {}
@@ -136,8 +145,9 @@ pub fn modules_named(code: &str) -> Vec<(usize, &str)> {
             }
         }
     }
-    named.retain(|(_, name)| !name.is_empty());
-    named
+
+    modules.retain(|(_, name)| !name.is_empty());
+    modules
 }
 
 /// Counts the lines that are neither blank nor comments.
@@ -162,12 +172,13 @@ pub struct Function<'a> {
 /// Returns all functions that have a body.
 pub fn functions(code: &str) -> Vec<Function<'_>> {
     let mut functions = Vec::new();
-    for (at, _) in code.match_indices("fn ") {
-        let rest = &code[at + 3..];
+    for (position, _) in code.match_indices("fn ") {
+        let rest = &code[position + 3..];
         let name = word_at_start(rest);
-        if name.is_empty() || code[..at].chars().next_back().is_some_and(is_word) {
+        if name.is_empty() || code[..position].chars().next_back().is_some_and(is_word) {
             continue;
         }
+
         let Some(body) = body_of(rest) else { continue };
         let mut depth = 0;
         let closing = rest[body..].char_indices().find(|(_, character)| {
@@ -178,8 +189,9 @@ pub fn functions(code: &str) -> Vec<Function<'_>> {
             }
             depth == 0
         });
+
         let end = closing.map_or(rest.len(), |(offset, _)| body + offset + 1);
-        let line = code[..at].matches('\n').count() + 1;
+        let line = code[..position].matches('\n').count() + 1;
         functions.push(Function { name, line, lines: code_lines(&rest[..end]) });
     }
     functions

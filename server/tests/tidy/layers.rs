@@ -1,7 +1,7 @@
 //! The layers of crates and of the server's modules, and what each may use.
 
-/// All crates, with the workspace crates and the libraries in `FLOORED` that each may use. A new
-/// crate must be added here.
+/// All crates, with the workspace crates and the libraries in `LAYERED_LIBRARIES` that each may
+/// use. A new crate must be added here.
 pub const CRATES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("server/units", &[]),
@@ -49,17 +49,16 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("examples", &["tenure-client", "tokio"]),
     ("bench", &["tenure-units", "tenure-proto", "tenure-grpc", "tokio"]),
 ];
-pub const FLOORED: &[&str] = &["openraft", "tonic", "axum", "tokio", "tracing"];
+pub const LAYERED_LIBRARIES: &[&str] = &["openraft", "tonic", "axum", "tokio", "tracing"];
 
 /// All dependencies that the pure crate may have. They give it no access to network, disk, clock,
 /// random numbers, threads or logs.
 pub const STATE_DEPENDENCIES: &[&str] = &["tenure-proto", "prost", "bytes", "hashbrown"];
 
-/// Top-level modules of the server ("rooms") with their layers, the lowest first. Each may import
+/// Top-level modules of the server with their layers, the lowest first. Each may import
 /// only modules of a lower layer.
-pub const ROOMS: &[(&str, u8)] = &[
+pub const MODULE_LAYERS: &[(&str, u8)] = &[
     ("clock", 1),
-    ("erased", 1),
     ("metrics", 1),
     ("ids", 1),
     ("logging", 1),
@@ -89,7 +88,7 @@ pub const ROOMS: &[(&str, u8)] = &[
 ];
 
 /// Libraries that only the listed modules may name, so that they can be replaced there.
-pub const ONE_ROOM: &[(&str, &[&str])] = &[
+pub const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
     ("openraft", &["server/src/raft/"]),
     ("fjall", &["server/disk/src/store/"]),
     (
@@ -99,7 +98,7 @@ pub const ONE_ROOM: &[(&str, &[&str])] = &[
             "server/src/api/",
             "server/src/checks/",
             "server/src/gateway/",
-            "server/src/node/audit",
+            "server/src/node/corruption_check",
             "server/src/node/forwarding",
             "server/src/node/leases/replication",
             "server/src/node/level.rs",

@@ -1,4 +1,4 @@
-//! Reads the workspace's files and manifests, and collects the faults found in them. Contains no
+//! Reads the workspace's files and manifests, and collects the violations in them. Contains no
 //! rules.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use super::grammar::code;
 
-/// Faults with their places, and advice on how to fix them.
+/// Rule violations with their locations, and advice on how to fix them.
 pub struct Faults {
     advice: &'static str,
     found: Vec<String>,
@@ -19,8 +19,8 @@ impl Faults {
         Faults { advice, found: Vec::new() }
     }
 
-    pub fn add(&mut self, path: &str, line: usize, what: &str) {
-        self.found.push(format!("{path}:{line}: {what}"));
+    pub fn add(&mut self, path: &str, line: usize, message: &str) {
+        self.found.push(format!("{path}:{line}: {message}"));
     }
 
     pub fn none(self) {
@@ -38,18 +38,18 @@ pub struct Source {
 
 impl Source {
     pub fn is_test(&self) -> bool {
-        let apart = ["/tests.rs", "/suite.rs"].iter().any(|name| self.path.ends_with(name));
-        apart || self.path.contains("/tests/")
+        let is_test_module = ["/tests.rs", "/suite.rs"].iter().any(|name| self.path.ends_with(name));
+        is_test_module || self.path.contains("/tests/")
     }
 
     pub fn is_product(&self) -> bool {
         !self.is_test() && !self.path.contains("/examples/")
     }
 
-    pub fn lies_in(&self, rooms: &[&str]) -> bool {
+    pub fn lies_in(&self, prefixes: &[&str]) -> bool {
         // The file `x.rs` belongs to the module whose other files are in `x/`.
         let directory = self.path.replace(".rs", "/");
-        rooms.iter().any(|room| self.path.starts_with(room) || directory == *room)
+        prefixes.iter().any(|prefix| self.path.starts_with(prefix) || directory == *prefix)
     }
 }
 
@@ -68,24 +68,25 @@ pub fn entries(folder: &str) -> Vec<String> {
     for entry in fs::read_dir(root().join(folder)).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
-        let left_behind = ["target", "tenure-cluster"].contains(&name.as_str())
+        let is_artifact = ["target", "tenure-cluster"].contains(&name.as_str())
             || name.ends_with(".etcd")
             || name.ends_with(".log");
-        if !name.starts_with('.') && !left_behind {
+        if !name.starts_with('.') && !is_artifact {
             names.push(if entry.path().is_dir() { format!("{name}/") } else { name });
         }
     }
+
     names.sort();
     names
 }
 
-fn files(folder: &str, named: &dyn Fn(&str) -> bool, found: &mut Vec<String>) {
+fn files(folder: &str, accepts: &dyn Fn(&str) -> bool, found: &mut Vec<String>) {
     for name in entries(folder) {
         let path = format!("{folder}{name}");
-        match name.ends_with('/') {
-            true => files(&path, named, found),
-            false if named(&name) => found.push(path),
-            false => {}
+        if name.ends_with('/') {
+            files(&path, accepts, found);
+        } else if accepts(&name) {
+            found.push(path);
         }
     }
 }
@@ -100,6 +101,7 @@ fn read_sources() -> Vec<Source> {
     let mut paths = Vec::new();
     files("", &|name| name.ends_with(".rs"), &mut paths);
     assert!(paths.len() > 50, "found only {} source files: is this the workspace?", paths.len());
+
     let source = |path: String| {
         let text = read(&path);
         Source { code: code(&text), text, path }
@@ -136,6 +138,7 @@ pub fn manifests() -> Vec<Manifest> {
         let folder = path.strip_suffix("/Cargo.toml")?.to_owned();
         Some(Manifest { text: read(&path), folder, path })
     };
+
     // Projects below tests/ are left out. They use a library as its users do and follow their own
     // rules.
     paths.into_iter().filter(|path| !path.contains("/tests/")).filter_map(manifest).collect()
@@ -149,9 +152,9 @@ pub fn shared_dependencies(workspace: &str) -> BTreeMap<String, (usize, &str)> {
 fn section<'a>(manifest: &'a str, heading: &str) -> BTreeMap<String, (usize, &'a str)> {
     let lines = numbered(manifest).skip_while(|(_, line)| *line != heading).skip(1);
     let lines = lines.take_while(|(_, line)| !line.starts_with('['));
-    let named = lines.filter(|(_, line)| line.contains('=') && !line.starts_with('#'));
+    let assignments = lines.filter(|(_, line)| line.contains('=') && !line.starts_with('#'));
     let name = |line: &str| line.split(['=', '.', ' ']).next().unwrap_or_default().to_owned();
-    named.map(|(number, line)| (name(line), (number, line))).collect()
+    assignments.map(|(number, line)| (name(line), (number, line))).collect()
 }
 
 /// Returns the lines with their numbers, counted from 1.

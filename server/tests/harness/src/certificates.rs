@@ -1,4 +1,4 @@
-//! An authority and the certificates that it signs, as PEM files.
+//! A CA and the certificates that it signs, as PEM files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,21 +8,22 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 
-/// An authority. Its certificate is in `file`.
+/// A CA. Its certificate is in `file`.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub file: PathBuf,
 }
 
 impl Authority {
-    /// Creates an authority. All its files are in `folder` and begin with `name`.
-    pub fn new(folder: &Path, name: &str) -> Authority {
+    /// Creates a CA. All its files are in `dir` and begin with `name`.
+    pub fn new(dir: &Path, name: &str) -> Authority {
         let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         parameters.distinguished_name.push(DnType::CommonName, name);
+
         let key = KeyPair::generate().unwrap();
-        let file = folder.join(format!("{name}.pem"));
+        let file = dir.join(format!("{name}.pem"));
         fs::write(&file, parameters.self_signed(&key).unwrap().pem()).unwrap();
         Authority { issuer: Issuer::new(parameters, key), file }
     }
@@ -35,10 +36,11 @@ impl Authority {
         parameters.serial_number = Some(serial.into());
         let key = KeyPair::generate().unwrap();
         let certificate = parameters.signed_by(&key, &self.issuer).unwrap();
+
         let stem = self.file.with_extension("");
-        let named = |kind| PathBuf::from(format!("{}-{host}-{serial}.{kind}", stem.display()));
-        let certificate_file = named("crt");
-        let key_file = named("key");
+        let file_path = |extension| PathBuf::from(format!("{}-{host}-{serial}.{extension}", stem.display()));
+        let certificate_file = file_path("crt");
+        let key_file = file_path("key");
         fs::write(&certificate_file, certificate.pem()).unwrap();
         fs::write(&key_file, key.serialize_pem()).unwrap();
         (certificate_file, key_file)
@@ -60,6 +62,7 @@ impl Authority {
             revoked_certs: serials.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
+
         let path = self.file.with_extension("crl");
         fs::write(&path, list.signed_by(&self.issuer).unwrap().pem().unwrap()).unwrap();
         path

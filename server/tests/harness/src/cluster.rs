@@ -26,44 +26,55 @@ impl Cluster {
     }
 
     /// Like [`start`](Cluster::start), with additional flags for every member.
-    pub fn start_with(size: usize, extra: &[&str]) -> Cluster {
-        let mut cluster = Cluster::prepared(size, extra);
-        cluster.members.iter_mut().for_each(Server::begin);
-        cluster.members.iter_mut().for_each(Server::wait_until_ready);
+    pub fn start_with(size: usize, extra_flags: &[&str]) -> Cluster {
+        let mut cluster = Cluster::prepared(size, extra_flags);
+        for member in &mut cluster.members {
+            member.begin();
+        }
+        for member in &mut cluster.members {
+            member.wait_until_ready();
+        }
         cluster
     }
 
     /// Prepares the members of a new cluster without starting them.
-    pub fn prepared(size: usize, extra: &[&str]) -> Cluster {
-        let homes: Vec<_> = (0..size).map(|_| tempfile::tempdir().expect("a temporary directory")).collect();
+    pub fn prepared(size: usize, extra_flags: &[&str]) -> Cluster {
+        let dirs: Vec<_> =
+            (0..size).map(|_| tempfile::tempdir().expect("cannot create a temporary directory")).collect();
         let mut launches: Vec<Launch> =
-            homes.iter().map(|home| Launch::alone(Launch::program_under_test(), home.path())).collect();
+            dirs.iter().map(|dir| Launch::alone(Launch::program_under_test(), dir.path())).collect();
         for (number, launch) in launches.iter_mut().enumerate() {
             launch.name = format!("m{number}");
-            launch.extra = extra.iter().map(ToString::to_string).collect();
+            launch.extra = extra_flags.iter().map(ToString::to_string).collect();
         }
-        let named = launches.iter().map(|launch| format!("{}={}", launch.name, launch.peer_url()));
-        let founders = named.collect::<Vec<_>>().join(",");
-        let prepare = |(mut launch, home): (Launch, _)| {
-            launch.initial_cluster = Some(founders.clone());
-            Server::prepared(launch, home)
+
+        let peers = launches.iter().map(|launch| format!("{}={}", launch.name, launch.peer_url()));
+        let initial_cluster = peers.collect::<Vec<_>>().join(",");
+        let prepare = |(mut launch, dir): (Launch, _)| {
+            launch.initial_cluster = Some(initial_cluster.clone());
+            Server::prepared(launch, dir)
         };
-        Cluster { members: launches.into_iter().zip(homes).map(prepare).collect() }
+        Cluster { members: launches.into_iter().zip(dirs).map(prepare).collect() }
     }
 
-    /// Prepares another member, which will join the members in `present`, and returns its number.
+    /// Prepares another member, which will join the members in `existing`, and returns its number.
     /// The cluster must have added it before it is started.
-    pub fn newcomer(&mut self, present: &[usize], extra: &[&str]) -> usize {
+    pub fn newcomer(&mut self, existing: &[usize], extra_flags: &[&str]) -> usize {
         let number = self.members.len();
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+        let dir = tempfile::tempdir().expect("cannot create a temporary directory");
+        let mut launch = Launch::alone(Launch::program_under_test(), dir.path());
         launch.name = format!("m{number}");
-        let others = present.iter().map(|member| &self.members[*member].launch);
-        let named = others.chain([&launch]).map(|launch| format!("{}={}", launch.name, launch.peer_url()));
-        launch.initial_cluster = Some(named.collect::<Vec<_>>().join(","));
-        launch.extra =
-            ["--initial-cluster-state", "existing"].iter().chain(extra).map(ToString::to_string).collect();
-        self.members.push(Server::prepared(launch, home));
+
+        let others = existing.iter().map(|member| &self.members[*member].launch);
+        let peers = others.chain([&launch]).map(|launch| format!("{}={}", launch.name, launch.peer_url()));
+        launch.initial_cluster = Some(peers.collect::<Vec<_>>().join(","));
+        launch.extra = ["--initial-cluster-state", "existing"]
+            .iter()
+            .chain(extra_flags)
+            .map(ToString::to_string)
+            .collect();
+
+        self.members.push(Server::prepared(launch, dir));
         number
     }
 
@@ -73,11 +84,11 @@ impl Cluster {
 
     /// Returns a member's status, or `None` if it does not serve.
     pub async fn status(&self, member: usize) -> Option<StatusResponse> {
-        let asked = async {
+        let request = async {
             let mut client = MaintenanceClient::connect(self.members[member].endpoint()).await.ok()?;
             client.status(StatusRequest {}).await.ok()
         };
-        Some(tokio::time::timeout(ANSWER_BOUND, asked).await.ok()??.into_inner())
+        Some(tokio::time::timeout(ANSWER_BOUND, request).await.ok()??.into_inner())
     }
 
     /// Waits for a member that reports itself as the leader. If several do, the one with the
@@ -89,7 +100,7 @@ impl Cluster {
     /// Like [`leader`](Cluster::leader), but ignores `former`, which may not know yet that it was
     /// deposed.
     pub async fn leader_other_than(&self, former: Option<usize>) -> usize {
-        let found = async {
+        let search = async {
             loop {
                 let mut leading = None;
                 for member in (0..self.members.len()).filter(|member| Some(*member) != former) {
@@ -104,7 +115,8 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(BOUND, found).await.expect("no member came to lead")
+
+        tokio::time::timeout(BOUND, search).await.expect("no leader was elected in time")
     }
 
     /// Waits until a member has applied everything that the leader had applied at the time of the
@@ -112,11 +124,12 @@ impl Cluster {
     pub async fn caught_up(&self, member: usize) {
         let caught_up = async {
             let leader = self.leader().await;
-            let goal = self.status(leader).await.map_or(u64::MAX, |status| status.raft_applied_index);
-            while self.status(member).await.is_none_or(|status| status.raft_applied_index < goal) {
+            let target_index = self.status(leader).await.map_or(u64::MAX, |status| status.raft_applied_index);
+            while self.status(member).await.is_none_or(|status| status.raft_applied_index < target_index) {
                 tokio::time::sleep(PAUSE).await;
             }
         };
+
         tokio::time::timeout(BOUND, caught_up).await.expect("the member did not catch up");
     }
 }

@@ -51,9 +51,10 @@ pub fn hostile() -> impl Strategy<Value = Command> {
         prop_oneof![2 => 0..20i64, 2 => extreme, 1 => any::<i64>()].boxed()
     };
     let bytes = || {
-        let few = words(&["", "a", "b", "\0", "\0\0", "c"]);
-        prop_oneof![3 => few, 1 => prop::collection::vec(any::<u8>(), 0..6).prop_map(Bytes::from)].boxed()
+        let common = words(&["", "a", "b", "\0", "\0\0", "c"]);
+        prop_oneof![3 => common, 1 => prop::collection::vec(any::<u8>(), 0..6).prop_map(Bytes::from)].boxed()
     };
+
     command(Palette {
         key: bytes(),
         value: bytes(),
@@ -67,25 +68,26 @@ pub fn hostile() -> impl Strategy<Value = Command> {
     })
 }
 
-fn command(palette: Palette) -> impl Strategy<Value = Command> {
-    let silence = if palette.silent { 1 } else { 0 };
+fn command(values: Palette) -> impl Strategy<Value = Command> {
+    let empty_weight = if values.silent { 1 } else { 0 };
     let guards = prop_oneof![
         9 => Just(Vec::new()),
-        1 => prop::collection::vec(compare(&palette), 1..3),
+        1 => prop::collection::vec(compare(&values), 1..3),
     ];
-    let operation = prop_oneof![20 => operation(&palette).prop_map(Some), silence => Just(None)];
+    let operation = prop_oneof![20 => operation(&values).prop_map(Some), empty_weight => Just(None)];
     (guards, operation).prop_map(|(guards, operation)| Command { guards, operation, ..Command::default() })
 }
 
-fn operation(palette: &Palette) -> impl Strategy<Value = Operation> + use<> {
-    let Palette { lease, ttl, index, choice, revision, .. } = palette.clone();
+fn operation(values: &Palette) -> impl Strategy<Value = Operation> + use<> {
+    let Palette { lease, ttl, index, choice, revision, .. } = values.clone();
     let expired = (lease.clone(), index.clone()).prop_map(|(id, epoch)| ExpiredLease { id, epoch });
     let remaining = (lease.clone(), index.clone(), ttl.clone())
         .prop_map(|(id, epoch, remaining_ttl)| LeaseRemaining { id, epoch, remaining_ttl });
+
     prop_oneof![
-        30 => put(palette).prop_map(Operation::Put),
-        10 => delete(palette).prop_map(Operation::DeleteRange),
-        20 => txn(palette).prop_map(Operation::Txn),
+        30 => put(values).prop_map(Operation::Put),
+        10 => delete(values).prop_map(Operation::DeleteRange),
+        20 => txn(values).prop_map(Operation::Txn),
         6 => (revision, any::<bool>())
             .prop_map(|(revision, physical)| Operation::Compact(CompactionRequest { revision, physical })),
         8 => (lease.clone(), ttl).prop_map(|(id, ttl)| Operation::LeaseGrant(LeaseGrant { id, ttl })),
@@ -102,10 +104,10 @@ fn operation(palette: &Palette) -> impl Strategy<Value = Operation> + use<> {
     ]
 }
 
-fn put(palette: &Palette) -> impl Strategy<Value = PutRequest> + use<> {
-    let Palette { key, value, lease, .. } = palette.clone();
-    let seldom = || prop::bool::weighted(0.2);
-    (key, value, lease, any::<bool>(), seldom(), seldom()).prop_map(
+fn put(values: &Palette) -> impl Strategy<Value = PutRequest> + use<> {
+    let Palette { key, value, lease, .. } = values.clone();
+    let rarely = || prop::bool::weighted(0.2);
+    (key, value, lease, any::<bool>(), rarely(), rarely()).prop_map(
         |(key, value, lease, prev_kv, ignore_value, ignore_lease)| PutRequest {
             key,
             value,
@@ -119,26 +121,27 @@ fn put(palette: &Palette) -> impl Strategy<Value = PutRequest> + use<> {
 
 /// Returns a key and a range end: mostly a single key, otherwise a range up to another key or to
 /// the end, or an inverted one.
-fn interval(palette: &Palette) -> impl Strategy<Value = (Bytes, Bytes)> + use<> {
-    let key = palette.key.clone();
+fn interval(values: &Palette) -> impl Strategy<Value = (Bytes, Bytes)> + use<> {
+    let key = values.key.clone();
     let end =
         prop_oneof![4 => Just(Bytes::new()), 1 => Just(Bytes::from_static(&[0])), 3 => key.clone()].boxed();
     (key, end)
 }
 
-fn delete(palette: &Palette) -> impl Strategy<Value = DeleteRangeRequest> + use<> {
-    (interval(palette), any::<bool>()).prop_map(|((key, range_end), prev_kv)| DeleteRangeRequest {
+fn delete(values: &Palette) -> impl Strategy<Value = DeleteRangeRequest> + use<> {
+    (interval(values), any::<bool>()).prop_map(|((key, range_end), prev_kv)| DeleteRangeRequest {
         key,
         range_end,
         prev_kv,
     })
 }
 
-fn range(palette: &Palette) -> impl Strategy<Value = RangeRequest> + use<> {
-    let Palette { revision, limit, choice, .. } = palette.clone();
+fn range(values: &Palette) -> impl Strategy<Value = RangeRequest> + use<> {
+    let Palette { revision, limit, choice, .. } = values.clone();
     let filter = || prop_oneof![5 => Just(0), 1 => revision.clone()];
+
     (
-        interval(palette),
+        interval(values),
         (revision.clone(), limit, choice.clone(), choice),
         (prop::bool::weighted(0.2), prop::bool::weighted(0.2)),
         (filter(), filter(), filter(), filter()),
@@ -174,6 +177,7 @@ pub fn writing_txns() -> impl Strategy<Value = TxnRequest> {
             Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
         }),
     ];
+
     let nest = |op: BoxedStrategy<Request>| {
         let branch =
             prop::collection::vec(op.prop_map(|request| RequestOp { request: Some(request) }), 0..4).boxed();
@@ -202,8 +206,8 @@ pub fn ranges() -> impl Strategy<Value = RangeRequest> {
     })
 }
 
-fn compare(palette: &Palette) -> impl Strategy<Value = Compare> + use<> {
-    let Palette { value, revision, lease, choice, .. } = palette.clone();
+fn compare(values: &Palette) -> impl Strategy<Value = Compare> + use<> {
+    let Palette { value, revision, lease, choice, .. } = values.clone();
     let operand = prop_oneof![
         revision.clone().prop_map(TargetUnion::Version),
         revision.clone().prop_map(TargetUnion::CreateRevision),
@@ -211,7 +215,8 @@ fn compare(palette: &Palette) -> impl Strategy<Value = Compare> + use<> {
         value.prop_map(TargetUnion::Value),
         lease.prop_map(TargetUnion::Lease),
     ];
-    (interval(palette), choice.clone(), choice, prop::option::weighted(0.9, operand)).prop_map(
+
+    (interval(values), choice.clone(), choice, prop::option::weighted(0.9, operand)).prop_map(
         |((key, range_end), target, result, target_union)| Compare {
             key,
             range_end,
@@ -222,15 +227,16 @@ fn compare(palette: &Palette) -> impl Strategy<Value = Compare> + use<> {
     )
 }
 
-fn txn(palette: &Palette) -> impl Strategy<Value = TxnRequest> + use<> {
-    let silence = if palette.silent { 1 } else { 0 };
+fn txn(values: &Palette) -> impl Strategy<Value = TxnRequest> + use<> {
+    let empty_weight = if values.silent { 1 } else { 0 };
     let operation = prop_oneof![
-        6 => put(palette).prop_map(Request::RequestPut),
-        3 => delete(palette).prop_map(Request::RequestDeleteRange),
-        4 => range(palette).prop_map(Request::RequestRange),
+        6 => put(values).prop_map(Request::RequestPut),
+        3 => delete(values).prop_map(Request::RequestDeleteRange),
+        4 => range(values).prop_map(Request::RequestRange),
     ];
-    let leaf = prop_oneof![12 => operation.prop_map(Some), silence => Just(None)];
-    let compare = compare(palette).boxed();
+    let leaf = prop_oneof![12 => operation.prop_map(Some), empty_weight => Just(None)];
+
+    let compare = compare(values).boxed();
     let branch = move |op: BoxedStrategy<Option<Request>>| {
         prop::collection::vec(op.prop_map(|request| RequestOp { request }), 0..5)
     };

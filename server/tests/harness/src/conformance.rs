@@ -16,22 +16,23 @@ const LEASE: i64 = 0x0c0f_0000;
 
 /// Runs all tests. `compact` must compact the history up to a revision.
 pub async fn conforms<P: Primitives>(store: P, compact: impl AsyncFn(i64)) {
-    a_txn_is_done_as_a_whole_or_not_at_all(&store).await;
+    txn_is_atomic(&store).await;
     several_ranges_are_read_at_one_revision(&store).await;
-    what_is_not_urgent_is_done_though_nothing_else_is(&store).await;
-    a_watch_tells_every_revision_whole_and_in_order(&store).await;
-    keys_go_with_their_lease_in_one_revision(&store).await;
-    what_can_never_be_done_is_refused_and_not_done(&store).await;
-    lost_history_is_said_so(&store, compact).await;
+    deferrable_txn_commits_on_idle_store(&store).await;
+    watch_delivers_whole_revisions_in_order(&store).await;
+    revoke_deletes_keys_in_one_revision(&store).await;
+    invalid_txn_is_rejected_without_effect(&store).await;
+    compacted_revision_is_reported(&store, compact).await;
 }
 
-async fn a_txn_is_done_as_a_whole_or_not_at_all<P: Primitives>(store: &P) {
+async fn txn_is_atomic<P: Primitives>(store: &P) {
     let first = done(
         store,
         TxnRequest { success: vec![put("a", "1", 0), put("b", "1", 0)], ..TxnRequest::default() },
     )
     .await;
     let revision = revision(&first);
+
     let created = compare("a", CompareTarget::Create, TargetUnion::CreateRevision(revision));
     let wrong = compare("b", CompareTarget::Mod, TargetUnion::ModRevision(revision - 1));
     let txn = TxnRequest {
@@ -42,6 +43,7 @@ async fn a_txn_is_done_as_a_whole_or_not_at_all<P: Primitives>(store: &P) {
     let refused = done(store, txn).await;
     assert!(!refused.succeeded);
     assert_eq!(values(&refused), [["1"]], "nothing was written");
+
     let absent = compare("missing", CompareTarget::Create, TargetUnion::CreateRevision(0));
     let less = Compare {
         result: CompareResult::Less.into(),
@@ -56,21 +58,23 @@ async fn a_txn_is_done_as_a_whole_or_not_at_all<P: Primitives>(store: &P) {
         success: vec![put("a", "2", 0), delete("b"), read("a"), read("b")],
         failure: Vec::new(),
     };
-    let answer = done(store, txn).await;
-    assert!(answer.succeeded && self::revision(&answer) > revision);
-    assert_eq!(values(&answer), [vec!["2"], vec![]], "reads see what was written before them");
+    let response = done(store, txn).await;
+    assert!(response.succeeded && self::revision(&response) > revision);
+    assert_eq!(values(&response), [vec!["2"], vec![]], "reads see what was written before them");
 }
 
 async fn several_ranges_are_read_at_one_revision<P: Primitives>(store: &P) {
-    let wrote = done(
+    let written = done(
         store,
         TxnRequest { success: vec![put("r1", "x", 0), put("r2", "x", 0)], ..TxnRequest::default() },
     )
     .await;
+
     let both = TxnRequest { success: vec![read("r1"), read("r2")], ..TxnRequest::default() };
-    let answer = done(store, both).await;
-    assert_eq!(values(&answer), [["x"], ["x"]]);
-    assert!(revision(&answer) >= revision(&wrote), "what was acknowledged is seen");
+    let response = done(store, both).await;
+    assert_eq!(values(&response), [["x"], ["x"]]);
+    assert!(revision(&response) >= revision(&written), "a read must include acknowledged writes");
+
     for serializable in [true, false] {
         let range = RangeRequest {
             key: key("r").into(),
@@ -79,78 +83,91 @@ async fn several_ranges_are_read_at_one_revision<P: Primitives>(store: &P) {
             serializable,
             ..RangeRequest::default()
         };
-        let answer = store.range(range).await.unwrap();
-        assert!(answer.more && answer.kvs.len() == 1 && answer.header.is_some());
+        let response = store.range(range).await.unwrap();
+        assert!(response.more && response.kvs.len() == 1 && response.header.is_some());
     }
 }
 
-async fn what_is_not_urgent_is_done_though_nothing_else_is<P: Primitives>(store: &P) {
-    let txn = |value| TxnRequest { success: vec![put("unhurried", value, 0)], ..TxnRequest::default() };
-    let alone = store.txn_deferrable(txn("1")).await.unwrap();
-    let again = store.txn_deferrable(txn("2")).await.unwrap();
-    assert!(alone.succeeded && revision(&again) > revision(&alone));
-    let read = done(store, TxnRequest { success: vec![read("unhurried")], ..TxnRequest::default() }).await;
-    assert_eq!(values(&read), [["2"]]);
+async fn deferrable_txn_commits_on_idle_store<P: Primitives>(store: &P) {
+    let txn = |value| TxnRequest { success: vec![put("deferred", value, 0)], ..TxnRequest::default() };
+    let first = store.txn_deferrable(txn("1")).await.unwrap();
+    let second = store.txn_deferrable(txn("2")).await.unwrap();
+    assert!(first.succeeded && revision(&second) > revision(&first));
+
+    let response = done(store, TxnRequest { success: vec![read("deferred")], ..TxnRequest::default() }).await;
+    assert_eq!(values(&response), [["2"]]);
 }
 
-async fn a_watch_tells_every_revision_whole_and_in_order<P: Primitives>(store: &P) {
+async fn watch_delivers_whole_revisions_in_order<P: Primitives>(store: &P) {
     let first = revision(
         &done(store, TxnRequest { success: vec![put("w1", "1", 0)], ..TxnRequest::default() }).await,
     );
+
     // One watch starts at a past revision, the other after the next change.
     let both = TxnRequest { success: vec![put("w1", "2", 0), put("w2", "2", 0)], ..TxnRequest::default() };
     let second = revision(&done(store, both).await);
-    let mut past = store.watch(key("w"), key("x"), first).await.unwrap();
-    let mut one = store.watch(key("w1"), Vec::new(), second + 1).await.unwrap();
-    let elsewhere = TxnRequest { success: vec![put("elsewhere", "", 0)], ..TxnRequest::default() };
-    done(store, elsewhere).await;
+    let mut range_watch = store.watch(key("w"), key("x"), first).await.unwrap();
+    let mut key_watch = store.watch(key("w1"), Vec::new(), second + 1).await.unwrap();
+
+    let unwatched = TxnRequest { success: vec![put("elsewhere", "", 0)], ..TxnRequest::default() };
+    done(store, unwatched).await;
     let third =
         revision(&done(store, TxnRequest { success: vec![delete("w1")], ..TxnRequest::default() }).await);
+
     for (expected, events) in [(first, 1), (second, 2), (third, 1)] {
-        let change = past.next().await.unwrap();
+        let change = range_watch.next().await.unwrap();
         assert_eq!((change.revision, change.events.len()), (expected, events));
     }
-    let change = one.next().await.unwrap();
+
+    let change = key_watch.next().await.unwrap();
     assert_eq!((change.revision, change.events[0].r#type()), (third, EventType::Delete));
     let kv = change.events[0].kv.as_ref().unwrap();
     assert_eq!((&kv.key[..], kv.mod_revision), (&key("w1")[..], third));
 }
 
-async fn keys_go_with_their_lease_in_one_revision<P: Primitives>(store: &P) {
+async fn revoke_deletes_keys_in_one_revision<P: Primitives>(store: &P) {
     let ttl_s = store.grant(LEASE, 60).await.unwrap();
     assert!(ttl_s >= 60);
     assert_eq!(store.grant(LEASE, 60).await, Err(Failure::LeaseExists));
+
     let both =
         TxnRequest { success: vec![put("l1", "", LEASE), put("l2", "", LEASE)], ..TxnRequest::default() };
-    let wrote = revision(&done(store, both).await);
+    let written = revision(&done(store, both).await);
     assert_eq!(store.keep_alive(LEASE).await.unwrap(), Some(ttl_s));
-    let left = store.time_to_live(LEASE).await.unwrap().unwrap();
-    assert!(left.granted_s == ttl_s && left.remaining_s <= ttl_s);
-    let mut changes = store.watch(key("l"), key("m"), wrote + 1).await.unwrap();
+    let ttl = store.time_to_live(LEASE).await.unwrap().unwrap();
+    assert!(ttl.granted_s == ttl_s && ttl.remaining_s <= ttl_s);
+
+    let mut changes = store.watch(key("l"), key("m"), written + 1).await.unwrap();
     assert!(store.revoke(LEASE).await.unwrap());
     assert_eq!(changes.next().await.unwrap().events.len(), 2);
+
     assert!(!store.revoke(LEASE).await.unwrap());
     assert_eq!(store.keep_alive(LEASE).await.unwrap(), None);
     assert_eq!(store.time_to_live(LEASE).await.unwrap(), None);
 }
 
-async fn what_can_never_be_done_is_refused_and_not_done<P: Primitives>(store: &P) {
+async fn invalid_txn_is_rejected_without_effect<P: Primitives>(store: &P) {
     let unknown = TxnRequest { success: vec![put("n", "", LEASE + 1)], ..TxnRequest::default() };
     assert_eq!(store.txn(unknown).await, Err(Failure::LeaseUnknown));
-    let twice = TxnRequest { success: vec![put("n", "1", 0), put("n", "2", 0)], ..TxnRequest::default() };
-    assert!(matches!(store.txn(twice).await, Err(Failure::Invalid(_))));
-    let answer = done(store, TxnRequest { success: vec![read("n")], ..TxnRequest::default() }).await;
-    assert_eq!(values(&answer), [Vec::<&str>::new()]);
+
+    let duplicate_key =
+        TxnRequest { success: vec![put("n", "1", 0), put("n", "2", 0)], ..TxnRequest::default() };
+    assert!(matches!(store.txn(duplicate_key).await, Err(Failure::Invalid(_))));
+
+    let response = done(store, TxnRequest { success: vec![read("n")], ..TxnRequest::default() }).await;
+    assert_eq!(values(&response), [Vec::<&str>::new()]);
 }
 
-async fn lost_history_is_said_so<P: Primitives>(store: &P, compact: impl AsyncFn(i64)) {
+async fn compacted_revision_is_reported<P: Primitives>(store: &P, compact: impl AsyncFn(i64)) {
     let first =
         revision(&done(store, TxnRequest { success: vec![put("c", "1", 0)], ..TxnRequest::default() }).await);
     let last =
         revision(&done(store, TxnRequest { success: vec![put("c", "2", 0)], ..TxnRequest::default() }).await);
     compact(last).await;
+
     let mut changes = store.watch(key("c"), Vec::new(), first).await.unwrap();
     assert_eq!(changes.next().await, Err(Failure::Compacted { at: last }));
+
     let range = RangeRequest { key: key("c").into(), revision: first, ..RangeRequest::default() };
     assert_eq!(store.range(range).await, Err(Failure::Compacted { at: last }));
 }
@@ -185,13 +202,13 @@ fn read(name: &str) -> RequestOp {
     RequestOp { request: Some(Request::RequestRange(range)) }
 }
 
-fn revision(answer: &TxnResponse) -> i64 {
-    answer.header.as_ref().map_or(0, |header| header.revision)
+fn revision(response: &TxnResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
 }
 
 /// Returns the values found by each range request of a transaction.
-fn values(answer: &TxnResponse) -> Vec<Vec<&str>> {
-    let ranges = answer.responses.iter().filter_map(|response| match &response.response {
+fn values(response: &TxnResponse) -> Vec<Vec<&str>> {
+    let ranges = response.responses.iter().filter_map(|op| match &op.response {
         Some(Response::ResponseRange(range)) => Some(range),
         _ => None,
     });

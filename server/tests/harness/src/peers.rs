@@ -1,4 +1,4 @@
-//! Locates the real etcd programs. Tests fail if they are missing, because a skipped comparison
+//! Locates the real etcd binaries. Tests fail if they are missing, because a skipped comparison
 //! must not look like a passed one.
 
 use std::path::PathBuf;
@@ -23,12 +23,12 @@ impl Etcd {
         self.program("etcdctl")
     }
 
-    /// Returns the path of one of the release's programs.
+    /// Returns the path of one of the release's binaries.
     pub fn program(self, name: &str) -> PathBuf {
         let path = cache().join(format!("etcd-{}", self.version)).join(name);
         assert!(
             path.is_file(),
-            "{} is not there: run `.ci/peers.sh` once (it fetches the etcd programs that tests compare with), \
+            "{} does not exist: run `.ci/peers.sh` once (it fetches the etcd binaries that tests compare with), \
              or point TENURE_PEERS at the directory it filled",
             path.display()
         );

@@ -19,14 +19,15 @@ pub fn free_port() -> u16 {
 
 /// Returns a port such that it is free with each of these offsets added.
 pub fn free_ports(offsets: &[u16]) -> u16 {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+    static ALLOCATED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    let mut allocated = ALLOCATED.lock().unwrap_or_else(PoisonError::into_inner);
+
     for _ in 0..1_000 {
         let first = rand::random_range(PORTS);
         let ports = offsets.iter().map(|offset| first + offset);
-        let free = |port: u16| !given.contains(&port) && try_port(port).is_ok();
-        if ports.clone().all(free) {
-            given.extend(ports);
+        let is_free = |port: u16| !allocated.contains(&port) && try_port(port).is_ok();
+        if ports.clone().all(is_free) {
+            allocated.extend(ports);
             return first;
         }
     }
@@ -50,18 +51,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_free_although_another_thread_starts_processes() {
+    fn port_stays_free_while_processes_are_spawned() {
         std::thread::scope(|scope| {
-            let starting = scope.spawn(|| (0..500).all(|_| Command::new("true").status().is_ok()));
-            let ports = (0..5_000).take_while(|_| !starting.is_finished()).map(|_| free_port());
+            let spawner = scope.spawn(|| (0..500).all(|_| Command::new("true").status().is_ok()));
+            let ports = (0..5_000).take_while(|_| !spawner.is_finished()).map(|_| free_port());
             let in_use = ports.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_err());
-            assert_eq!(in_use.count(), 0, "ports that were free a moment ago");
-            assert!(starting.join().unwrap());
+
+            assert_eq!(in_use.count(), 0, "ports reported as free were in use");
+            assert!(spawner.join().unwrap());
         });
     }
 
     #[test]
-    fn a_port_on_which_someone_listens_is_not_free() {
+    fn port_with_listener_is_not_free() {
         let port = free_port();
         let _listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         assert_eq!(try_port(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);

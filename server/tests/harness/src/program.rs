@@ -33,7 +33,7 @@ pub struct Program {
 /// Exit status and output of a program.
 pub struct Finished {
     pub status: ExitStatus,
-    /// The program did not end within its bound and was killed.
+    /// The program did not end within its timeout and was killed.
     pub endless: bool,
     pub stdout: String,
     pub stderr: String,
@@ -51,68 +51,77 @@ impl Program {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("cannot start {}: {error}", path.display()));
+
         let stdin = child.stdin.take();
-        let stdout = Collected::from(child.stdout.take().expect("piped above"));
-        let stderr = Collected::from(child.stderr.take().expect("piped above"));
+        let stdout = Collected::from(child.stdout.take().expect("stdout is piped"));
+        let stderr = Collected::from(child.stderr.take().expect("stderr is piped"));
         Program { child, stdin, stdout, stderr }
     }
 
     /// Writes to the program's standard input, which stays open. Errors are ignored, because a
     /// program may stop reading.
     pub fn say(&mut self, text: &str) {
-        let stdin = self.stdin.as_mut().expect("nothing is said after the end of the input");
+        let stdin = self.stdin.as_mut().expect("stdin is already closed");
         let _ = stdin.write_all(text.as_bytes()).and_then(|()| stdin.flush());
     }
 
     /// Waits until the program has written `lines` lines to its standard output. Returns false if
-    /// it ends first or `bound` passes.
-    pub fn wait_for_lines(&mut self, lines: usize, bound: Duration) -> bool {
-        let deadline = Deadline::after(bound);
+    /// it ends first or `timeout` passes.
+    pub fn wait_for_lines(&mut self, lines: usize, timeout: Duration) -> bool {
+        let deadline = Deadline::after(timeout);
         loop {
             // The exit is checked before the output, so that the last lines of a program that ends
             // are counted.
-            let ended = self.child.try_wait().expect("our own child").is_some();
+            let exited = self.child.try_wait().expect("cannot wait for the child process").is_some();
             if self.stdout.text().lines().count() >= lines {
                 return true;
             }
-            if ended || !deadline.pause() {
+            if exited || !deadline.pause() {
                 return false;
             }
         }
     }
 
     /// Closes the program's input, then waits until it ends.
-    pub fn finish(mut self, bound: Duration) -> Finished {
+    pub fn finish(mut self, timeout: Duration) -> Finished {
         self.stdin = None;
-        self.ended(bound)
+        self.ended(timeout)
     }
 
     /// Sends SIGTERM, then waits until the program ends. SIGINT would not do: programs that a
     /// background job starts ignore it.
-    pub fn interrupt(mut self, bound: Duration) -> Finished {
+    pub fn interrupt(mut self, timeout: Duration) -> Finished {
         // Once `try_wait` has seen the exit, the process ID may belong to another process.
-        if self.child.try_wait().expect("our own child").is_none() {
-            kill_process(Pid::from_child(&self.child), Signal::TERM).expect("our own child, not yet reaped");
+        if self.child.try_wait().expect("cannot wait for the child process").is_none() {
+            kill_process(Pid::from_child(&self.child), Signal::TERM)
+                .expect("cannot signal the child process");
         }
-        let finished = self.ended(bound);
+
+        let finished = self.ended(timeout);
         self.stdin = None;
         finished
     }
 
-    fn ended(&mut self, bound: Duration) -> Finished {
-        let deadline = Deadline::after(bound);
-        let mut endless = false;
+    fn ended(&mut self, timeout: Duration) -> Finished {
+        let deadline = Deadline::after(timeout);
+        let mut timed_out = false;
         let status = loop {
-            if let Some(status) = self.child.try_wait().expect("our own child") {
+            if let Some(status) = self.child.try_wait().expect("cannot wait for the child process") {
                 break status;
             }
             if !deadline.pause() {
-                endless = true;
-                self.child.kill().expect("our own child, not yet reaped");
-                break self.child.wait().expect("our own child");
+                timed_out = true;
+                self.child.kill().expect("cannot signal the child process");
+                break self.child.wait().expect("cannot wait for the child process");
             }
         };
-        Finished { status, endless, stdout: self.stdout.complete(), stderr: self.stderr.complete() }
+
+        Finished {
+            status,
+            endless: timed_out,
+            stdout: self.stdout.complete(),
+            stderr: self.stderr.complete(),
+        }
     }
 }
 
@@ -129,7 +138,7 @@ impl Finished {
         self.status
             .code()
             .or(self.status.signal().map(|signal| -signal))
-            .expect("it has ended one way or the other")
+            .expect("a process ends with an exit code or a signal")
     }
 }
 
@@ -149,6 +158,7 @@ impl Collected {
                 sink.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&chunk[..count]);
             }
         });
+
         Collected { bytes, reader: Some(reader) }
     }
 

@@ -25,7 +25,7 @@
 //!
 //! Keys and values are bytes. A character stands for the byte with its number: `"\xff"` is 255.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
@@ -50,20 +50,21 @@ use words::Words;
 /// Returns the path and the text of each script below a folder, in order. Paths are relative to the
 /// folder.
 pub fn scripts(root: &Path) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut scripts = Vec::new();
     for folder in entries(root).into_iter().filter(|path| path.is_dir()) {
         for script in entries(&folder) {
-            let name = script.strip_prefix(root).expect("found below it").display().to_string();
+            let name = script.strip_prefix(root).expect("the script is below the root").display().to_string();
             let text = std::fs::read_to_string(&script).unwrap_or_else(|error| panic!("{name}: {error}"));
-            found.push((name, text));
+            scripts.push((name, text));
         }
     }
-    found
+    scripts
 }
 
 fn entries(folder: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("a readable folder").path()).collect();
+    let mut paths: Vec<PathBuf> =
+        entries.map(|entry| entry.expect("cannot read a directory entry").path()).collect();
     paths.sort();
     paths
 }
@@ -75,53 +76,56 @@ pub struct Script<P> {
     peer: P,
     building: Option<Building>,
     /// Watch streams that the script has used. At its end none may have responses left.
-    streams: BTreeMap<String, ()>,
+    streams: BTreeSet<String>,
 }
 
 impl<P: Peer> Script<P> {
     pub fn new(peer: P) -> Script<P> {
-        Script { peer, building: None, streams: BTreeMap::new() }
+        Script { peer, building: None, streams: BTreeSet::new() }
     }
 
-    fn key_value(&mut self, name: &str, words: &mut Words) -> Output {
+    fn key_value(&mut self, name: &str, args: &mut Words) -> Output {
         Ok(match name {
-            "put" => show::put(&self.peer.put(request::put(words)?)),
-            "get" => show::get(&self.peer.range(request::range(words)?)),
-            "del" => show::del(&self.peer.delete_range(request::delete_range(words)?)),
-            "compact" => show::compact(&self.peer.compact(request::compact(words)?)),
-            "alarm" => show::alarm(&self.peer.alarm(request::alarm(words)?)),
+            "put" => show::put(&self.peer.put(request::put(args)?)),
+            "get" => show::get(&self.peer.range(request::range(args)?)),
+            "del" => show::del(&self.peer.delete_range(request::delete_range(args)?)),
+            "compact" => show::compact(&self.peer.compact(request::compact(args)?)),
+            "alarm" => show::alarm(&self.peer.alarm(request::alarm(args)?)),
             "state" => self.state(),
-            _ => return Err(format!("there is no command {name}").into()),
+            _ => return Err(format!("unknown command {name}").into()),
         })
     }
 
-    fn txn(&mut self, name: &str, words: &mut Words) -> Output {
+    fn txn(&mut self, name: &str, args: &mut Words) -> Output {
         if name == "txn" {
             self.building = Some(Building::default());
             return Ok(String::new());
         }
-        let building = self.building.as_mut().ok_or("open it with `txn`")?;
+
+        let builder = self.building.as_mut().ok_or("no transaction is open; start one with `txn`")?;
         match name {
-            "if" => building.compare(request::compare(words)?),
-            "then" | "else" => building.operation(name == "then", words)?,
-            "end" => building.close()?,
+            "if" => builder.compare(request::compare(args)?),
+            "then" | "else" => builder.operation(name == "then", args)?,
+            "end" => builder.close()?,
             _ => {
-                let txn: TxnRequest = self.building.take().ok_or("open it with `txn`")?.finish()?;
+                let txn: TxnRequest =
+                    self.building.take().ok_or("no transaction is open; start one with `txn`")?.finish()?;
                 return Ok(show::txn(&self.peer.txn(txn)));
             }
         }
         Ok(String::new())
     }
 
-    fn lease(&mut self, name: &str, words: &mut Words) -> Output {
+    fn lease(&mut self, name: &str, args: &mut Words) -> Output {
         if name == "leases" {
             return Ok(show::leases(&self.peer.leases()));
         }
-        let id = words.number()?;
+
+        let id = args.number()?;
         Ok(match name {
             "grant" => {
-                let answer = self.peer.lease_grant(LeaseGrantRequest { id, ttl: words.number()? });
-                show::grant(&answer, id == 0)
+                let response = self.peer.lease_grant(LeaseGrantRequest { id, ttl: args.number()? });
+                show::grant(&response, id == 0)
             }
             "revoke" => show::revoke(&self.peer.lease_revoke(LeaseRevokeRequest { id })),
             "keepalive" => show::keep_alive(&self.peer.keep_alive(id)),
@@ -130,46 +134,48 @@ impl<P: Peer> Script<P> {
         })
     }
 
-    fn watch(&mut self, stream: &str, name: &str, words: &mut Words) -> Output {
-        self.streams.insert(stream.to_string(), ());
+    fn watch(&mut self, stream: &str, name: &str, args: &mut Words) -> Output {
+        self.streams.insert(stream.to_string());
         if name == "poll" {
-            let count = words.number()? as usize;
+            let count = args.number()? as usize;
             return Ok(show::watch(&self.peer.receive(stream, count), count));
         }
+
         let request = match name {
-            "watch" => request::watch(words)?,
-            "cancel" => request::cancel(words.number()?),
+            "watch" => request::watch(args)?,
+            "cancel" => request::cancel(args.number()?),
             _ => request::progress(),
         };
         self.peer.send(stream, request);
         Ok(String::new())
     }
 
-    fn in_memory(&mut self, name: &str, words: &mut Words) -> Output {
+    fn in_memory(&mut self, name: &str, args: &mut Words) -> Output {
         match name {
-            "advance" => self.peer.advance(u64::try_from(words.number()?)?),
+            "advance" => self.peer.advance(u64::try_from(args.number()?)?),
             "restart" => self.peer.restart()?,
             "change_leader" => self.peer.change_leader(),
             "tick" => self.peer.tick_progress(),
-            _ => self.peer.sweep(usize::try_from(words.number()?)?),
+            _ => self.peer.sweep(usize::try_from(args.number()?)?),
         }
         Ok(String::new())
     }
 
     fn state(&mut self) -> String {
-        let everything = RangeRequest {
+        let all_keys = RangeRequest {
             key: vec![0].into(),
             range_end: vec![0].into(),
             serializable: true,
             ..Default::default()
         };
-        let mut state = show::state(&self.peer.range(everything));
+        let mut state = show::state(&self.peer.range(all_keys));
+
         let leases = self.peer.leases().map_or_else(|_| Vec::new(), |response| response.leases);
         let mut ids: Vec<i64> = leases.iter().map(|lease| lease.id).collect();
         ids.sort_unstable();
         for id in ids {
-            let answer = self.peer.time_to_live(LeaseTimeToLiveRequest { id, keys: true });
-            state.push_str(&show::lease(&answer));
+            let response = self.peer.time_to_live(LeaseTimeToLiveRequest { id, keys: true });
+            state.push_str(&show::lease(&response));
         }
         state
     }
@@ -181,15 +187,17 @@ impl<P: Peer> Runner for Script<P> {
     fn run(&mut self, command: &Command, context: &Context) -> Output {
         let stream = context.prefix.as_deref().unwrap_or_default();
         let name = command.name.as_str();
-        let mut words = Words::of(command);
+        let mut args = Words::of(command);
+
         let output = match name {
-            "txn" | "if" | "then" | "else" | "end" | "commit" => self.txn(name, &mut words),
-            "grant" | "revoke" | "keepalive" | "ttl" | "remaining" | "leases" => self.lease(name, &mut words),
-            "watch" | "cancel" | "progress" | "poll" => self.watch(stream, name, &mut words),
-            "advance" | "restart" | "change_leader" | "tick" | "sweep" => self.in_memory(name, &mut words),
-            _ => self.key_value(name, &mut words),
+            "txn" | "if" | "then" | "else" | "end" | "commit" => self.txn(name, &mut args),
+            "grant" | "revoke" | "keepalive" | "ttl" | "remaining" | "leases" => self.lease(name, &mut args),
+            "watch" | "cancel" | "progress" | "poll" => self.watch(stream, name, &mut args),
+            "advance" | "restart" | "change_leader" | "tick" | "sweep" => self.in_memory(name, &mut args),
+            _ => self.key_value(name, &mut args),
         }?;
-        words.done()?;
+
+        args.done()?;
         Ok(output)
     }
 
@@ -197,11 +205,12 @@ impl<P: Peer> Runner for Script<P> {
         if self.building.is_some() {
             return Err("a txn was opened and not committed".into());
         }
-        for stream in self.streams.keys() {
-            let left = self.peer.receive(stream, 0);
-            if !left.is_empty() {
-                let left = show::watch(&left, left.len());
-                return Err(format!("stream {stream:?} had more to say:\n{left}").into());
+
+        for stream in &self.streams {
+            let unread = self.peer.receive(stream, 0);
+            if !unread.is_empty() {
+                let unread = show::watch(&unread, unread.len());
+                return Err(format!("stream {stream:?} has unread responses:\n{unread}").into());
             }
         }
         Ok(())

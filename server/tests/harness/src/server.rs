@@ -15,8 +15,8 @@ use super::ports::free_port;
 use super::wait::Deadline;
 
 const READY: &str = "ready to serve client requests";
-const START_BOUND: Duration = Duration::from_secs(60);
-const STOP_BOUND: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of bytes of a server's log that a failed test prints.
 const LOG_SHOWN: usize = 6 * 1024;
 
@@ -53,20 +53,28 @@ impl Launch {
         if let Some(program) = std::env::var_os("TENURE_SERVER") {
             return program.into();
         }
-        let test = std::env::current_exe().expect("a program knows where it is");
-        let path =
-            test.parent().and_then(Path::parent).expect("tests lie in target/PROFILE/deps").join("tenured");
-        assert!(path.is_file(), "{} is not there; build it with `cargo build --bin tenured`", path.display());
+
+        let test = std::env::current_exe().expect("cannot locate the test executable");
+        let path = test
+            .parent()
+            .and_then(Path::parent)
+            .expect("test binaries are in target/PROFILE/deps")
+            .join("tenured");
+        assert!(
+            path.is_file(),
+            "{} does not exist; build it with `cargo build --bin tenured`",
+            path.display()
+        );
         path
     }
 
-    /// Describes a one-member cluster in `home`, on free ports.
-    pub fn alone(program: PathBuf, home: &Path) -> Launch {
+    /// Describes a one-member cluster in `dir`, on free ports.
+    pub fn alone(program: PathBuf, dir: &Path) -> Launch {
         let client_port = free_port();
         let peer_port = free_port();
         Launch {
             program,
-            data_dir: home.join("data"),
+            data_dir: dir.join("data"),
             client_port,
             peer_port,
             name: "default".to_owned(),
@@ -84,8 +92,9 @@ impl Launch {
     }
 
     pub fn arguments(&self) -> Vec<String> {
-        let data_dir = self.data_dir.to_str().expect("temporary directories have plain names");
-        let alone = format!("{}={}", self.name, self.peer_url());
+        let data_dir = self.data_dir.to_str().expect("the data directory's path must be UTF-8");
+        let single_member = format!("{}={}", self.name, self.peer_url());
+
         let mut arguments: Vec<String> = [
             ("--name", self.name.as_str()),
             ("--data-dir", data_dir),
@@ -93,7 +102,7 @@ impl Launch {
             ("--advertise-client-urls", &self.endpoint()),
             ("--listen-peer-urls", &self.peer_url()),
             ("--initial-advertise-peer-urls", &self.peer_url()),
-            ("--initial-cluster", self.initial_cluster.as_ref().unwrap_or(&alone)),
+            ("--initial-cluster", self.initial_cluster.as_ref().unwrap_or(&single_member)),
         ]
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value.to_owned()])
@@ -110,21 +119,21 @@ impl Server {
     }
 
     pub fn start_program(program: PathBuf) -> Server {
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let launch = Launch::alone(program, home.path());
-        Server::start_as(launch, home)
+        let dir = tempfile::tempdir().expect("cannot create a temporary directory");
+        let launch = Launch::alone(program, dir.path());
+        Server::start_as(launch, dir)
     }
 
-    pub fn start_as(launch: Launch, home: TempDir) -> Server {
-        let mut server = Server::prepared(launch, home);
+    pub fn start_as(launch: Launch, dir: TempDir) -> Server {
+        let mut server = Server::prepared(launch, dir);
         server.restart();
         server
     }
 
     /// Creates a server without starting it.
-    pub fn prepared(launch: Launch, home: TempDir) -> Server {
-        let log = home.path().join("server.log");
-        Server { launch, log, begun: 0, child: None, _home: home }
+    pub fn prepared(launch: Launch, dir: TempDir) -> Server {
+        let log = dir.path().join("server.log");
+        Server { launch, log, begun: 0, child: None, _home: dir }
     }
 
     pub fn endpoint(&self) -> String {
@@ -139,10 +148,13 @@ impl Server {
 
     /// Starts the stopped server without waiting.
     pub fn begin(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
-        let log = File::options().create(true).append(true).open(&self.log).expect("our own directory");
-        self.begun = log.metadata().expect("an open file").len() as usize;
-        let stdout = log.try_clone().expect("an open file");
+        assert!(self.child.is_none(), "the server is already running");
+
+        let log =
+            File::options().create(true).append(true).open(&self.log).expect("cannot open the server log");
+        self.begun = log.metadata().expect("cannot read the size of the server log").len() as usize;
+        let stdout = log.try_clone().expect("cannot duplicate the log's file descriptor");
+
         let child = Command::new(&self.launch.program)
             .args(self.launch.arguments())
             .stdin(Stdio::null())
@@ -155,18 +167,20 @@ impl Server {
 
     /// Stops the server with SIGTERM. Panics if it does not end in time or ends with an error.
     pub fn stop(&mut self) {
-        let mut child = self.child.take().expect("only a running server is stopped");
-        kill_process(Pid::from_child(&child), Signal::TERM).expect("our own child");
-        let deadline = Deadline::after(STOP_BOUND);
+        let mut child = self.child.take().expect("the server is not running");
+        kill_process(Pid::from_child(&child), Signal::TERM).expect("cannot signal the server");
+
+        let deadline = Deadline::after(STOP_TIMEOUT);
         let status = loop {
-            if let Some(status) = child.try_wait().expect("our own child") {
+            if let Some(status) = child.try_wait().expect("cannot wait for the server") {
                 break status;
             }
             if !deadline.pause() {
                 self.child = Some(child);
-                panic!("the server was still there {STOP_BOUND:?} after SIGTERM");
+                panic!("the server was still running {STOP_TIMEOUT:?} after SIGTERM");
             }
         };
+
         // etcd ends by the signal that it received; other servers may exit with success.
         let by_signal = status.signal() == Some(Signal::TERM.as_raw());
         assert!(status.success() || by_signal, "after SIGTERM the server ended with {status}");
@@ -174,21 +188,22 @@ impl Server {
 
     /// Kills the server with SIGKILL.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("only a running server is killed");
-        child.kill().expect("our own child");
-        child.wait().expect("our own child");
+        let mut child = self.child.take().expect("the server is not running");
+        child.kill().expect("cannot kill the server");
+        child.wait().expect("cannot wait for the server");
     }
 
     /// Waits until the server has ended by itself, and returns its exit code.
     pub fn wait_until_ended(&mut self) -> Option<i32> {
-        let child = self.child.as_mut().expect("only a running server ends");
-        let deadline = Deadline::after(STOP_BOUND);
+        let child = self.child.as_mut().expect("the server is not running");
+        let deadline = Deadline::after(STOP_TIMEOUT);
+
         loop {
-            if let Some(status) = child.try_wait().expect("our own child") {
+            if let Some(status) = child.try_wait().expect("cannot wait for the server") {
                 self.child = None;
                 return status.code();
             }
-            assert!(deadline.pause(), "the server has not ended within {STOP_BOUND:?}");
+            assert!(deadline.pause(), "the server has not ended within {STOP_TIMEOUT:?}");
         }
     }
 
@@ -198,7 +213,9 @@ impl Server {
     }
 
     pub fn is_running(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().expect("our own child").is_none())
+        self.child
+            .as_mut()
+            .is_some_and(|child| child.try_wait().expect("cannot wait for the server").is_none())
     }
 
     /// Stops the process with SIGSTOP until [`Server::go_on`] is called. It keeps its memory and
@@ -212,12 +229,12 @@ impl Server {
     }
 
     fn signal(&self, signal: Signal) {
-        let child = self.child.as_ref().expect("only a running server is sent signals");
-        kill_process(Pid::from_child(child), signal).expect("our own child");
+        let child = self.child.as_ref().expect("the server is not running");
+        kill_process(Pid::from_child(child), signal).expect("cannot signal the server");
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("only a running server has one").id()
+        self.child.as_ref().expect("the server is not running").id()
     }
 
     /// Returns the whole log, across all restarts.
@@ -225,22 +242,20 @@ impl Server {
         self.log_from(0)
     }
 
-    fn log_from(&self, byte: usize) -> String {
+    fn log_from(&self, offset: usize) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
-        String::from_utf8_lossy(bytes.get(byte..).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(bytes.get(offset..).unwrap_or_default()).into_owned()
     }
 
     /// Waits until a server that was started is ready.
     pub fn wait_until_ready(&mut self) {
-        let deadline = Deadline::after(START_BOUND);
+        let deadline = Deadline::after(START_TIMEOUT);
         while !self.log_from(self.begun).contains(READY) {
-            let status = self.child.as_mut().expect("just started").try_wait().expect("our own child");
-            assert!(
-                status.is_none(),
-                "the server ended with {} instead of serving",
-                status.expect("checked")
-            );
-            assert!(deadline.pause(), "no line with '{READY}' from the server within {START_BOUND:?}");
+            let child = self.child.as_mut().expect("the server is not running");
+            if let Some(status) = child.try_wait().expect("cannot wait for the server") {
+                panic!("the server exited with {status} before it was ready");
+            }
+            assert!(deadline.pause(), "no line with '{READY}' from the server within {START_TIMEOUT:?}");
         }
     }
 }
@@ -251,12 +266,14 @@ impl Drop for Server {
             let _ = child.kill();
             let _ = child.wait();
         }
+
         if std::thread::panicking() {
             let log = self.log();
             let mut from = log.len().saturating_sub(LOG_SHOWN);
             while !log.is_char_boundary(from) {
                 from += 1;
             }
+
             // The lock keeps the output of two failing tests apart. `eprintln!` would be subject to
             // output capture.
             let _ = writeln!(

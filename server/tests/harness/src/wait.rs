@@ -1,5 +1,5 @@
-//! Waits for conditions instead of fixed periods. The bound only ends a test that would never pass.
-//! It is generous, because a slow machine is not a defect.
+//! Waits for conditions instead of fixed periods. The timeout only ends a test that would never
+//! pass. It is generous, because a slow machine is not a defect.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub struct Deadline(Instant);
 
 impl Deadline {
-    pub fn after(time: Duration) -> Deadline {
-        Deadline(Instant::now() + time)
+    pub fn after(timeout: Duration) -> Deadline {
+        Deadline(Instant::now() + timeout)
     }
 
     /// Sleeps briefly between two checks of a condition. Returns false once the deadline has
@@ -22,14 +22,14 @@ impl Deadline {
     }
 }
 
-/// Calls `ask` repeatedly until it returns a value. Panics with `what` if that takes longer than
-/// `bound`.
-pub fn eventually<T>(what: &str, bound: Duration, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = Deadline::after(bound);
+/// Calls `poll` repeatedly until it returns a value. Panics with `description` if that takes longer
+/// than `timeout`.
+pub fn eventually<T>(description: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Deadline::after(timeout);
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(deadline.pause(), "waited {bound:?} in vain for: {what}");
+        assert!(deadline.pause(), "timed out after {timeout:?} waiting for: {description}");
     }
 }

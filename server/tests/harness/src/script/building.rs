@@ -28,24 +28,28 @@ impl Building {
         self.innermost().compare.push(compare);
     }
 
-    pub fn operation(&mut self, success: bool, words: &mut Words) -> Result<()> {
-        let name = words.word()?;
+    pub fn operation(&mut self, success: bool, args: &mut Words) -> Result<()> {
+        let name = args.word()?;
         if name == "txn" {
             self.open.push((success, TxnRequest::default()));
             return Ok(());
         }
-        let times = words.named("times").map(|word| word.parse::<usize>()).transpose()?;
+
+        let times = args.named("times").map(|arg| arg.parse::<usize>()).transpose()?;
         let request = match name.as_str() {
-            "put" => Some(Request::RequestPut(request::put(words)?)),
-            "get" => Some(Request::RequestRange(request::range(words)?)),
-            "del" => Some(Request::RequestDeleteRange(request::delete_range(words)?)),
+            "put" => Some(Request::RequestPut(request::put(args)?)),
+            "get" => Some(Request::RequestRange(request::range(args)?)),
+            "del" => Some(Request::RequestDeleteRange(request::delete_range(args)?)),
             "nothing" => None,
-            _ => return Err(format!("a txn cannot {name}").into()),
+            _ => return Err(format!("unknown transaction operation {name}").into()),
         };
+
         match times {
             None => self.add(success, request),
             Some(times) => {
-                (1..=times).for_each(|n| self.add(success, request.clone().map(|it| numbered(it, n))))
+                for index in 1..=times {
+                    self.add(success, request.clone().map(|request| numbered(request, index)));
+                }
             }
         }
         Ok(())
@@ -54,8 +58,9 @@ impl Building {
     /// Closes the innermost transaction, which becomes an operation of the one around it.
     pub fn close(&mut self) -> Result<()> {
         if self.open.len() < 2 {
-            return Err("no txn was opened within".into());
+            return Err("`end` without a nested transaction".into());
         }
+
         if let Some((success, txn)) = self.open.pop() {
             self.add(success, Some(Request::RequestTxn(txn)));
         }
@@ -65,7 +70,7 @@ impl Building {
     pub fn finish(mut self) -> Result<TxnRequest> {
         match (self.open.pop(), self.open.is_empty()) {
             (Some((_, txn)), true) => Ok(txn),
-            _ => Err("a txn within was not closed with `end`".into()),
+            _ => Err("a nested transaction was not closed with `end`".into()),
         }
     }
 
@@ -76,17 +81,17 @@ impl Building {
     }
 
     fn innermost(&mut self) -> &mut TxnRequest {
-        &mut self.open.last_mut().expect("the outermost is there until the end").1
+        &mut self.open.last_mut().expect("the outermost transaction stays open until `finish`").1
     }
 }
 
-fn numbered(mut request: Request, n: usize) -> Request {
+fn numbered(mut request: Request, index: usize) -> Request {
     let key = match &mut request {
         Request::RequestPut(put) => &mut put.key,
         Request::RequestRange(range) => &mut range.key,
         Request::RequestDeleteRange(delete) => &mut delete.key,
         Request::RequestTxn(_) => return request,
     };
-    *key = Bytes::from([&key[..], n.to_string().as_bytes()].concat());
+    *key = Bytes::from([&key[..], index.to_string().as_bytes()].concat());
     request
 }

@@ -88,8 +88,10 @@ impl Peer for InMemory {
         let mut before = self.solo.machine().clone();
         // A restart includes a sweep.
         before.sweep(None, usize::MAX);
+
         self.solo = Solo::restore(*self.solo.settings(), self.solo.memory().clone(), self.solo.now());
         self.streams.clear();
+
         let after = self.solo.machine();
         if before == *after { Ok(()) } else { Err(format!("{before:#?}\nbecame\n{after:#?}")) }
     }

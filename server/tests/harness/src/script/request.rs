@@ -1,5 +1,5 @@
-//! Translates the words of a script into protobuf messages. Everything that a client could send can
-//! be expressed, including unknown enum numbers.
+//! Translates the arguments of a script into protobuf messages. Everything that a client could send
+//! can be expressed, including unknown enum numbers.
 
 use std::error::Error;
 
@@ -18,87 +18,89 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const TARGETS: [&str; 5] = ["version", "create", "mod", "value", "lease"];
 
-pub fn put(words: &mut Words) -> Result<PutRequest> {
+pub fn put(args: &mut Words) -> Result<PutRequest> {
     Ok(PutRequest {
-        key: words.bytes()?,
-        value: words.bytes()?,
-        lease: words.named_number("lease")?,
-        prev_kv: words.flag("prev"),
-        ignore_value: words.flag("ignore_value"),
-        ignore_lease: words.flag("ignore_lease"),
+        key: args.bytes()?,
+        value: args.bytes()?,
+        lease: args.named_number("lease")?,
+        prev_kv: args.flag("prev"),
+        ignore_value: args.flag("ignore_value"),
+        ignore_lease: args.flag("ignore_lease"),
     })
 }
 
-pub fn range(words: &mut Words) -> Result<RangeRequest> {
-    let key = words.bytes()?;
+pub fn range(args: &mut Words) -> Result<RangeRequest> {
+    let key = args.bytes()?;
     Ok(RangeRequest {
-        range_end: range_end(words, &key)?,
+        range_end: range_end(args, &key)?,
         key,
-        limit: words.named_number("limit")?,
-        revision: words.named_number("rev")?,
-        sort_order: words.named_choice("order", &["none", "ascend", "descend"])?,
-        sort_target: words.named_choice("sort", &["key", "version", "create", "mod", "value"])?,
-        serializable: words.flag("serializable"),
-        keys_only: words.flag("keys_only"),
-        count_only: words.flag("count_only"),
-        min_mod_revision: words.named_number("min_mod")?,
-        max_mod_revision: words.named_number("max_mod")?,
-        min_create_revision: words.named_number("min_create")?,
-        max_create_revision: words.named_number("max_create")?,
+        limit: args.named_number("limit")?,
+        revision: args.named_number("rev")?,
+        sort_order: args.named_choice("order", &["none", "ascend", "descend"])?,
+        sort_target: args.named_choice("sort", &["key", "version", "create", "mod", "value"])?,
+        serializable: args.flag("serializable"),
+        keys_only: args.flag("keys_only"),
+        count_only: args.flag("count_only"),
+        min_mod_revision: args.named_number("min_mod")?,
+        max_mod_revision: args.named_number("max_mod")?,
+        min_create_revision: args.named_number("min_create")?,
+        max_create_revision: args.named_number("max_create")?,
     })
 }
 
-pub fn delete_range(words: &mut Words) -> Result<DeleteRangeRequest> {
-    let key = words.bytes()?;
-    Ok(DeleteRangeRequest { range_end: range_end(words, &key)?, key, prev_kv: words.flag("prev") })
+pub fn delete_range(args: &mut Words) -> Result<DeleteRangeRequest> {
+    let key = args.bytes()?;
+    Ok(DeleteRangeRequest { range_end: range_end(args, &key)?, key, prev_kv: args.flag("prev") })
 }
 
-pub fn compare(words: &mut Words) -> Result<Compare> {
-    let target = choice(&words.word()?, &TARGETS)?;
-    let key = words.bytes()?;
-    let result = choice(&words.word()?, &["eq", "gt", "lt", "ne"])?;
+pub fn compare(args: &mut Words) -> Result<Compare> {
+    let target = choice(&args.word()?, &TARGETS)?;
+    let key = args.bytes()?;
+    let result = choice(&args.word()?, &["eq", "gt", "lt", "ne"])?;
     let operand = match target {
-        0 => TargetUnion::Version(words.number()?),
-        1 => TargetUnion::CreateRevision(words.number()?),
-        2 => TargetUnion::ModRevision(words.number()?),
-        4 => TargetUnion::Lease(words.number()?),
-        _ => TargetUnion::Value(words.bytes()?),
+        0 => TargetUnion::Version(args.number()?),
+        1 => TargetUnion::CreateRevision(args.number()?),
+        2 => TargetUnion::ModRevision(args.number()?),
+        4 => TargetUnion::Lease(args.number()?),
+        _ => TargetUnion::Value(args.bytes()?),
     };
+
     Ok(Compare {
-        range_end: range_end(words, &key)?,
+        range_end: range_end(args, &key)?,
         key,
         target,
         result,
-        target_union: (!words.flag("unsaid")).then_some(operand),
+        target_union: (!args.flag("unsaid")).then_some(operand),
     })
 }
 
-pub fn compact(words: &mut Words) -> Result<CompactionRequest> {
-    Ok(CompactionRequest { revision: words.number()?, physical: words.flag("physical") })
+pub fn compact(args: &mut Words) -> Result<CompactionRequest> {
+    Ok(CompactionRequest { revision: args.number()?, physical: args.flag("physical") })
 }
 
-pub fn alarm(words: &mut Words) -> Result<AlarmRequest> {
+pub fn alarm(args: &mut Words) -> Result<AlarmRequest> {
     Ok(AlarmRequest {
-        action: choice(&words.word()?, &["get", "raise", "clear"])?,
-        member_id: u64::try_from(words.named_number("member")?)?,
-        alarm: words.named_choice("kind", &["none", "nospace", "corrupt"])?,
+        action: choice(&args.word()?, &["get", "raise", "clear"])?,
+        member_id: u64::try_from(args.named_number("member")?)?,
+        alarm: args.named_choice("kind", &["none", "nospace", "corrupt"])?,
     })
 }
 
-pub fn watch(words: &mut Words) -> Result<WatchRequest> {
-    let key = words.bytes()?;
+pub fn watch(args: &mut Words) -> Result<WatchRequest> {
+    let key = args.bytes()?;
     let filters = [("no_put", 0), ("no_delete", 1)];
-    let filters = filters.into_iter().filter(|(name, _)| words.flag(name)).map(|(_, filter)| filter);
+    let filters = filters.into_iter().filter(|(name, _)| args.flag(name)).map(|(_, filter)| filter);
     let filters = filters.collect();
+
     Ok(say(RequestUnion::CreateRequest(WatchCreateRequest {
-        range_end: range_end(words, &key)?,
+        range_end: range_end(args, &key)?,
         key,
-        start_revision: words.named_number("from")?,
-        progress_notify: words.flag("progress"),
+        start_revision: args.named_number("from")?,
+        progress_notify: args.flag("progress"),
         filters,
-        prev_kv: words.flag("prev"),
-        watch_id: words.named_number("id")?,
-        fragment: words.flag("fragment"),
+        prev_kv: args.flag("prev"),
+        watch_id: args.named_number("id")?,
+        fragment: args.flag("fragment"),
     })))
 }
 
@@ -114,9 +116,9 @@ fn say(request: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(request) }
 }
 
-fn range_end(words: &mut Words, key: &[u8]) -> Result<Bytes> {
-    let end = words.named_bytes("end")?;
-    Ok(match (words.flag("prefix"), words.flag("onwards")) {
+fn range_end(args: &mut Words, key: &[u8]) -> Result<Bytes> {
+    let end = args.named_bytes("end")?;
+    Ok(match (args.flag("prefix"), args.flag("onwards")) {
         (true, _) => prefix_end(key).into(),
         (_, true) => Bytes::from_static(&[0]),
         (false, false) => end.unwrap_or_default(),
