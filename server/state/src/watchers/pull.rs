@@ -242,6 +242,8 @@ impl Watchers {
             watcher.quiet = false;
             watcher.progress_due = false;
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
+            // Clients resume after the reported progress, so it must not be below an event that they have.
+            stream.progress_from = stream.progress_from.max(header_revision);
             stream.outbox.push_back(Delivery {
                 watch_id: watcher.id,
                 header_revision,

@@ -736,6 +736,19 @@ fn progress_follows_the_events_it_covers() {
 }
 
 #[test]
+fn progress_is_never_below_a_sent_event() {
+    let mut hub = Hub::new(SMALL);
+    let stream = hub.watch(key("a"));
+    hub.hub.create(stream, &key("b")).unwrap();
+    hub.happen_often("a", 2);
+    assert!(hub.hub.progress_request(stream));
+
+    hub.happen(&[Put("a")]);
+    hub.happen(&[Put("b")]);
+    assert_eq!(hub.drain(stream), ["0@2: 2+a", "1@5: 5+b", "0@3: 3+a", "0@4: 4+a", "-1@5"]);
+}
+
+#[test]
 fn progress_request_is_ignored_while_a_watcher_lags() {
     let mut hub = Hub::new(SMALL);
     hub.happen_often("a", 8);
