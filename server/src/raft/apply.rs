@@ -2,6 +2,8 @@
 //! and its effects to the listener. Only then does the proposer get the response.
 
 mod entries;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::sync::Arc;
