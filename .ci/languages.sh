@@ -41,5 +41,5 @@ fi
 # The short form of server/tests/faults/README.md's test with guards, with holders in both languages.
 go build -C clients/go -o "$tools/holder" ./internal/holder
 for holder in "$PWD/clients/conformance/holder.py" "$tools/holder"; do
-  TENURE_HOLDERS="$holder" cargo test --locked --workspace --test faults honest -- --include-ignored --skip no_acknowledged_element
+  TENURE_HOLDERS="$holder" cargo test --locked --workspace --test faults fencing -- --include-ignored --skip no_acknowledged_element
 done

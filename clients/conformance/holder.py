@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""A holder of locks for the test that the guard protects data (server/tests/faults/honest).
+"""A holder of locks for the test that the guard protects data (server/tests/faults/fencing).
 
-    TENURE_HOLDERS=clients/conformance/holder.py cargo test -p tenured --test faults honest
+    TENURE_HOLDERS=clients/conformance/holder.py cargo test -p tenured --test faults fencing
 
 It adds elements to sets under locks. It does not look whether it still holds them, because that is
 the purpose of the guard.

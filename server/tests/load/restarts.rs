@@ -148,7 +148,7 @@ async fn rolling_restart_fails_no_request() {
     assert!(longest < ELECTION, "a request waited {longest:?}");
 
     for member in &cluster.members {
-        assert!(!member.log().contains("they are cut off"), "a member did not end its requests in time");
+        assert!(!member.log().contains("aborting requests"), "a member did not end its requests in time");
         assert!(!member.log().contains("openraft"), "the log contains lines from openraft");
         assert!(member.log().contains("a leader was elected"), "a member did not log the election");
     }

@@ -1,5 +1,5 @@
 // Command holder holds locks for the test that the guard protects data
-// (server/tests/faults/honest). Set TENURE_HOLDERS to its path there.
+// (server/tests/faults/fencing). Set TENURE_HOLDERS to its path there.
 //
 // It adds elements to sets under locks. It does not look whether it still holds them, because that is
 // the purpose of the guard.
